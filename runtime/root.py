@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from offbeat.runtime.distributed.data.sampler import SharedBatchSampler
     from offbeat.runtime.distributed.optimizer import DistributedOptimizer
     from offbeat.runtime.distributed.place import get_rank, get_world_size
+    from offbeat.runtime.distributed.unchanged.patch import patch_ddp
     from offbeat.runtime.experiment.experiment import Experiment
     from offbeat.runtime.experiment.settings import Evaluate, Stop
     from offbeat.runtime.join.run import join
@@ -65,6 +66,7 @@ _EXPORTS = {
     "offbeat.runtime.distributed.data.sampler": ("SharedBatchSampler",),
     "offbeat.runtime.distributed.optimizer": ("DistributedOptimizer",),
     "offbeat.runtime.distributed.place": ("get_rank", "get_world_size"),
+    "offbeat.runtime.distributed.unchanged.patch": ("patch_ddp",),
     "offbeat.runtime.experiment.experiment": ("Experiment",),
     "offbeat.runtime.join.run": ("join",),
     "offbeat.runtime.report.studied": ("StudyResult", "study"),
@@ -105,6 +107,7 @@ __all__ = [
     "get_rank",
     "get_world_size",
     "join",
+    "patch_ddp",
     "replay",
     "resume",
     "run",

@@ -22,6 +22,6 @@ def find_backend() -> "type[StoreBackend | PeerBackend]":
 
 def choose_method(script: MethodArguments, nodes: int, has_optimizer: bool) -> ChosenMethod:
     """Return the script's arguments unless its launcher replaces some, and the changes."""
-    if (launch := read_launch_settings()) is None:
+    if (launch := read_launch_settings()) is None or launch.is_unchanged:
         return ChosenMethod(script, notes=[], dropped=[])
     return apply_launch_options(launch, script, nodes, has_optimizer)

@@ -322,16 +322,27 @@ class Replica:
             for tensor, mean in zip(tensors, means, strict=True):
                 tensor.copy_(mean.view(tensor.shape))
 
+    def adopt_mean(self) -> None:
+        """Continue from the model that ``averaged`` would show. All ranks must call this."""
+        with self._evaluating(), torch.no_grad():
+            self.synchronize()
+            self._load_mean([])
+            self._average_between_machines()
+
     @contextmanager
     def averaged(self) -> Iterator[None]:
         """Within the block, the model is the mean over all nodes."""
         if self.own_parameters is not None or self.is_closed:
             yield
             return
-        pacer, began_s = self.connection.pacer, clock.read_s()
-        pacing = nullcontext() if pacer is None else pacer.evaluating(self.stepper.round_share)
-        with pacing, self._holding_mean():
+        with self._evaluating(), self._holding_mean():
             journal.note_weights()
+            yield
+
+    @contextmanager
+    def _evaluating(self) -> Iterator[None]:
+        pacer, began_s = self.connection.pacer, clock.read_s()
+        with nullcontext() if pacer is None else pacer.evaluating(self.stepper.round_share):
             yield
         journal.note(Evaluated, began_s)
 

@@ -78,6 +78,8 @@ class Options(NamedTuple):
     fragments: int = 1
     balance: str | None = None
     max_grad_norm: float | None = None
+    is_unchanged: bool = False  # as in ``Setup``; the wrapper has no such arguments
+    resizes_batches: bool = False
 
 
 class MethodArguments(NamedTuple):
@@ -107,6 +109,9 @@ class Setup(NamedTuple):
         hook: The communication hook of PyTorch that "ddp" emulates, if any.
         max_grad_norm: The norm to which gradients are clipped, from the argument or the method.
         dropped_settings: The script's settings that ``offbeat launch`` has replaced or removed.
+        is_unchanged: Whether the script was written for DistributedDataParallel. It then draws its
+            own batches, every rank takes every step, and every round waits for all.
+        resizes_batches: Whether the slow ranks of such a script get smaller batches.
     """
 
     parameters: LoopParameters
@@ -123,6 +128,8 @@ class Setup(NamedTuple):
     hook: DDPHook | None = None
     max_grad_norm: float | None = None
     dropped_settings: Sequence[str] = ()
+    is_unchanged: bool = False
+    resizes_batches: bool = False
 
     @property
     def method(self) -> Gossip:
@@ -321,6 +328,8 @@ def make_setup(
         is_ddp=(is_torch_ddp(algorithm) or bool(hook)) and method.exact and not options.balance,
         hook=hook,
         max_grad_norm=find_max_grad_norm(method, options),
+        is_unchanged=options.is_unchanged,
+        resizes_batches=options.resizes_batches,
     )
     _check_outer_options(setup, options)
     _check_balance(setup, options.balance)

@@ -124,7 +124,7 @@ def open_replica(
     for old in earlier:
         if _shares_steps(old, replica):
             _take_over_optimizers(old, replica, unstarted)
-    if optimizer is not None and not earlier:
+    if optimizer is not None and not (earlier or setup.is_unchanged):
         _warn_of_plain_state(replica, optimizer)
     return replica
 

@@ -1,16 +1,19 @@
-"""What ``DistributedOptimizer`` needs of torch's private names. ``make oldest`` checks them."""
+"""What a training loop needs of torch's private names. ``make oldest`` checks them."""
 
-from collections.abc import Callable, Iterable, Iterator
+import inspect
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
-from functools import partial
+from functools import partial, wraps
 from typing import Any, TypeVar
 
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 from torch.autograd import Variable
-from torch.utils._pytree import tree_map_only
+from torch.nn.parallel import DistributedDataParallel
+from torch.utils._pytree import tree_leaves, tree_map_only
+from torch.utils.data import DataLoader, dataloader
 from torch.utils.data._utils import signal_handling, worker
 
 T = TypeVar("T")
@@ -117,6 +120,110 @@ def raise_prefetch_factor(batches: Any, factor: int) -> None:
             batches._try_put_index()
 
 
+def list_tensors(tree: object) -> list[Tensor]:
+    """Return the tensors in nested containers."""
+    return [leaf for leaf in tree_leaves(tree) if isinstance(leaf, Tensor)]
+
+
 def map_leaves(kind: type, function: Callable[[Any], object], tree: T) -> T:
     """Return a copy of nested containers, with ``function`` applied to the values of a ``kind``."""
     return tree_map_only(kind, function, tree)
+
+
+# -- The seams of an unchanged script --------------------------------------------------------------
+
+
+def wrap_attribute(owner: object, name: str, replacement: Callable[..., Any]) -> None:
+    """Replace a function or a method in place. The ``replacement`` gets the original first."""
+    original = getattr(owner, name)
+
+    @wraps(original)
+    def call(*arguments: Any, **named: Any) -> Any:
+        return replacement(original, *arguments, **named)
+
+    setattr(owner, name, call)
+
+
+def wrap_ddp_forward(before: Callable[..., Any], after: Callable[..., Any]) -> None:
+    """Wrap what DDP does before and after its module's forward pass, which stays compilable."""
+    for name, replacement in ("_pre_forward", before), ("_post_forward", after):
+        wrap_attribute(DistributedDataParallel, name, replacement)
+        method = getattr(DistributedDataParallel, name)
+        setattr(DistributedDataParallel, name, torch.compiler.disable(method))
+
+
+def detach_reducer(wrapper: DistributedDataParallel) -> None:
+    """Leave a wrapper's gradients local. It still moves its inputs and broadcasts its buffers."""
+    wrapper._remove_autograd_hooks()
+    wrapper.static_graph = wrapper.find_unused_parameters = False  # both would start the reducer
+
+
+def confine_reducer(wrapper: DistributedDataParallel, group: dist.ProcessGroup) -> None:
+    """Have a wrapper average within a smaller ``group``."""
+    wrapper._update_process_group(group)
+
+
+def find_unusual_option(wrapper: Any) -> str:
+    """Return the name of an option with which a wrapper communicates outside its reducer."""
+    options = {
+        "delay_all_reduce_named_params": wrapper._delay_all_reduce_params,
+        "mixed_precision": wrapper.mixed_precision,
+        "the Python reducer of torch.compile": wrapper._use_python_reducer,
+        "join()": wrapper._join_config.enable,
+        "a hook for its buffers": hasattr(wrapper, "buffer_hook"),
+    }
+    return next((name for name, value in options.items() if value), "")
+
+
+def watch_loader_passes(
+    begin: Callable[[Any, DataLoader[Any], Iterator[Any]], Iterator[Any]],
+    fetch: Callable[..., Any],
+) -> None:
+    """Follow the iterators of all DataLoaders.
+
+    Args:
+        begin: Gets an iterator that begins a pass, its loader and its batches of indices. It
+            returns the batches of indices to use.
+        fetch: Replaces the iterator's ``__next__``, and gets the original first.
+    """
+
+    def prepare(original: Callable[..., None], batches: Any, loader: Any, *more: Any) -> None:
+        original(batches, loader, *more)
+        batches._sampler_iter = begin(batches, loader, getattr(batches, "_sampler_iter", iter(())))
+
+    def reset(original: Any, batches: Any, loader: Any, first_iter: bool = False) -> None:
+        prepare(original, batches, loader, first_iter)
+
+    wrap_attribute(dataloader._BaseDataLoaderIter, "__init__", prepare)
+    wrap_attribute(dataloader._BaseDataLoaderIter, "_reset", reset)
+    wrap_attribute(dataloader._BaseDataLoaderIter, "__next__", fetch)
+
+
+def replace_process_groups(
+    backend: str,
+    make_group: Callable[[Sequence[int], dist.Store, timedelta], dist.ProcessGroup],
+    is_replaced: Callable[[Sequence[int]], bool],
+) -> None:
+    """Have ``make_group`` create those process groups whose ranks ``is_replaced`` selects.
+
+    They still show the name of the back end that the script has asked for.
+    """
+    c10d = dist.distributed_c10d
+    signature = inspect.signature(c10d._new_process_group_helper)
+
+    def create(options: Any, _: object) -> dist.ProcessGroup:
+        ranks = options.global_ranks_in_group or range(options.group_size)
+        return make_group(list(ranks), options.store, options.timeout)
+
+    def make_any_group(original: Callable[..., Any], *arguments: Any, **named: Any) -> Any:
+        given = signature.bind(*arguments, **named).arguments
+        if not is_replaced(given["global_ranks_in_group"] or range(given["group_size"])):
+            return original(**given)
+        group, store = original(**given | {"backend": dist.Backend(backend), "device_id": None})
+        if store is not None:  # else this rank is no member
+            c10d._world.pg_map[group] = given["backend"], store
+            c10d._world.pg_backend_config[group] = str(c10d.BackendConfig(given["backend"]))
+        return group, store
+
+    dist.Backend.register_backend(backend, create, extended_api=True, devices=["cpu", "cuda"])
+    wrap_attribute(c10d, "_new_process_group_helper", make_any_group)

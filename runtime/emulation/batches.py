@@ -55,6 +55,7 @@ class BatchPacer(ABC):
         has_free_evaluations: Whether the fleet has ``evaluations=free``.
         evaluation_share: During such an evaluation, the ``round_share`` of ``evaluating``.
         averaging: With "ddp", the kind of the all-reduce that is under way.
+        batch_share: The size of the next batches, as a multiple of the script's own.
     """
 
     def __init__(self, script: ScriptTurns, report: Report, sizes: Sequence[int]) -> None:
@@ -66,6 +67,7 @@ class BatchPacer(ABC):
         self.has_free_evaluations = False
         self.evaluation_share: float | None = None
         self.averaging = Averaging.PLAIN
+        self.batch_share = 1.0
 
     @property
     def backward_s(self) -> float:
@@ -100,6 +102,10 @@ class BatchPacer(ABC):
     @abstractmethod
     def finish_work(self) -> None:
         """Wait until the share's gradient would be complete. It may be called again."""
+
+    def finish_batch(self) -> None:
+        """Like ``finish_work``, without the method's own work, since more batches may follow."""
+        self.finish_work()
 
     @abstractmethod
     def add_updates(self, count: int) -> None:
@@ -154,6 +160,7 @@ class GivenTimes(BatchPacer):
         start_s = end_s = to_s(script.now_ns - report.origin_ns)
         for number in range(first, first + batches):
             start_s, end_s = end_s, self._speeds.finish(self._worker, number, end_s)
+            end_s += (self.batch_share - 1) * (end_s - start_s)
         self._batches, self._reached_bytes, self._has_free_step = batches, 0, True
         self._end_s = to_s(report.origin_ns) + end_s
         self.share_s = self._end_s - script.now_s
@@ -166,6 +173,10 @@ class GivenTimes(BatchPacer):
             passes_left = max(self._batches - self._reached_bytes / self._pass_bytes, 0)
             if passes_left < 1:
                 self._script.sleep_until(self._end_s - passes_left * self._backward_s)
+
+    def finish_batch(self) -> None:
+        if self._end_s < math.inf:
+            self._script.sleep_until(self._end_s)
 
     def finish_work(self) -> None:
         if self._end_s < math.inf:

@@ -61,8 +61,6 @@ class EmulatedMachine:
             method. It also takes what was sent, and the bytes of its items after the first.
     """
 
-    adjust_message: Callable[[Message, Send, int], None]
-
     def __init__(self, settings: EmulationSettings, folder: Path, index: int) -> None:
         self.settings = settings
         self._index = index
@@ -76,6 +74,7 @@ class EmulatedMachine:
         shown_s = np.asarray(np.memmap(folder / TIMES, float, "r+"))[index : index + 1]
         self.scheduler = Scheduler(hub, welcome, settings.hang_timeout_s, shown_s)
         self.woken = EmulatedEvent(self.scheduler)
+        self.adjust_message: Callable[[Message, Send, int], None] = lambda *_: None
         self._pacer: BatchPacer | None = None
 
     def read_s(self) -> float:

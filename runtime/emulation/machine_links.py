@@ -32,7 +32,7 @@ class EmulatedLinks:
 
     def __init__(self, machine: EmulatedMachine, me: int) -> None:
         self._scheduler = scheduler = machine.scheduler
-        self._adjust_message = machine.adjust_message
+        self._machine = machine
         self._me = me
         self.is_established = False
         self.bytes_sent = 0
@@ -48,7 +48,7 @@ class EmulatedLinks:
             sizes = [0 if item is None else len(item) for item in items]
             body = msgspec.Raw(msgspec.msgpack.encode((send.kind, send.number, items)))
             message = Message(send.to, sum(sizes), body)
-            self._adjust_message(message, send, sum(sizes[1:]))
+            self._machine.adjust_message(message, send, sum(sizes[1:]))
             self._scheduler.report.requests.append(message)
             self.bytes_sent += message.nbytes
 

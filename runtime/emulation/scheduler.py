@@ -7,7 +7,7 @@ Whenever the machine has no round thread, a stand-in does so.
 import os
 import threading
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 
 from numpy.typing import NDArray
@@ -41,6 +41,7 @@ class Scheduler:
         turn: The machine's current or last turn.
         active_ns: When something has last arrived, or a batch has begun.
         arrivals: What the links have brought.
+        on_arrival: Is called when they bring something.
         report: What the hub learns at the end of the turn. Only the thread in turn changes it.
     """
 
@@ -56,6 +57,7 @@ class Scheduler:
         shown_s[0] = self.script.now_s
         self.turn = Turn(welcome.start_ns, [], NEVER_NS, False, False, False)
         self.arrivals: deque[Arrival] = deque()
+        self.on_arrival: Callable[[], None] = self.wake_round_thread
         self.report = Report(batches=welcome.batches)
         self._has_turn = self._has_round_thread = False
         self._rounds_due_ns = NEVER_NS
@@ -132,7 +134,7 @@ class Scheduler:
             if turn.arrivals:
                 self.arrivals.extend(turn.arrivals)
                 turn.arrivals, self.active_ns = [], turn.now_ns
-                self.wake_round_thread()
+                self.on_arrival()
             if turn.wakes_script:
                 self.script.wake()
 

@@ -43,8 +43,8 @@ def check_method(algorithm: object, is_balanced: bool) -> None:
 def parse_balance(text: str | None) -> float | None:
     """Return by how much a batch may grow, or None if the batches keep their sizes.
 
-    >>> parse_balance("batch-size"), parse_balance("batch-size(max_growth=2)"), parse_balance("none")
-    (1.5, 2.0, None)
+    >>> [parse_balance(text) for text in ("batch-size", "batch-size(max_growth=2)", "none")]
+    [1.5, 2.0, None]
     """
     if text in (None, "", "none"):
         return None

@@ -30,7 +30,7 @@ def list_method_files(options: Mapping[str, object]) -> list[Path]:
 
 
 def uses_own_backend(launch: LaunchSettings) -> bool:
-    """Return whether an unchanged script's own back end connects the machines, as under torchrun."""
+    """Return whether an unchanged script's own back end connects the machines, such as NCCL."""
     return is_torch_ddp(launch.algorithm) and not launch.emulation
 
 

@@ -8,6 +8,7 @@ import pkgutil
 import signal
 import sys
 import threading
+from contextlib import nullcontext
 from pathlib import Path
 
 from offbeat.core import system
@@ -53,7 +54,9 @@ def main() -> None:
     system.exit_with_parent(supervisor)
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the supervisor turns Ctrl-C into SIGTERM
     _end_forks_with_this_process()
-    rank = int(os.environ["RANK"])
+    launch = read_launch_settings()
+    assert launch is not None
+    rank = launch.process_index
     if get_preloaded() is not None:
         _forget_shadowed_modules(Path(sys.argv[0]).resolve(), find_import_folder())
     preload_modules(["torch.distributed"])
@@ -64,9 +67,13 @@ def main() -> None:
     if rank == 0:
         address = os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])
         _stores.append(TCPStore(*address, is_master=True, master_listen_fd=listener))
-    launch = read_launch_settings()
-    assert launch is not None
-    stop_if_unported(launch)
+    unchanged = None
+    if launch.is_unchanged:
+        from offbeat.runtime.launch.unchanged import UnchangedProcess
+
+        unchanged = UnchangedProcess(launch)
+    else:
+        stop_if_unported(launch)
     install_breakpoint_hook(launch, rank)
     if (preloaded := get_preloaded()) is not None:
         EarlyVariables(preloaded, Path(launch.scratch), rank).watch()
@@ -76,7 +83,7 @@ def main() -> None:
 
         guard_timed_script(launch)
     try:
-        run_script()
+        run_script(nullcontext() if unchanged is None else unchanged.running())
     except Exception as error:
         log_failure(error)
         raise

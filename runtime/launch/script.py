@@ -13,6 +13,7 @@ import runpy
 import signal
 import sys
 import zipfile
+from contextlib import AbstractContextManager, nullcontext
 from importlib.util import find_spec, module_from_spec
 from pathlib import Path
 from types import CodeType, FrameType, ModuleType
@@ -68,14 +69,15 @@ def find_import_folder() -> Path:
     return Path.cwd() if sys.argv[0] == MODULE_FLAG else Path(sys.argv[0]).resolve().parent
 
 
-def run_script() -> None:
+def run_script(context: AbstractContextManager[None]) -> None:
     """Run the script in ``sys.argv`` as ``__main__``, and end with the code of offbeat's errors."""
     sys.path.insert(0, str(find_import_folder()))
     try:
-        if sys.argv[0] == MODULE_FLAG:
-            _run_module(sys.argv.pop(1))
-        else:
-            _run_file(os.path.abspath(sys.argv[0]))
+        with context:
+            if sys.argv[0] == MODULE_FLAG:
+                _run_module(sys.argv.pop(1))
+            else:
+                _run_file(os.path.abspath(sys.argv[0]))
     except OffbeatError as error:
         sys.last_value = error  # exit handlers must not wait for other machines
         sys.stderr.write(f"offbeat: {error}\n")  # in one piece, since ranks share the stream
@@ -91,7 +93,7 @@ def main() -> None:
     del sys.argv[0]
     signal.signal(signal.SIGTERM, _exit_once)
     allow_replacement(is_supervised=True)
-    run_script()
+    run_script(nullcontext())
 
 
 if __name__ == "__main__":

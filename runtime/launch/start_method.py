@@ -12,6 +12,7 @@ PRELOADED = (
     "offbeat.runtime.distributed.optimizer",
     "offbeat.runtime.distributed.peers.backend",
     "offbeat.runtime.launch.rank",
+    "offbeat.runtime.launch.unchanged",
 )
 
 

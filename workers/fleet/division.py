@@ -15,6 +15,7 @@ all-reduce. It differs from a script in two ways:
 """
 
 import heapq
+import math
 from collections.abc import Sequence
 
 import numpy as np
@@ -28,7 +29,7 @@ MIN_GAIN_S = 0.01  # the operating system often delays a step by less
 
 
 def divide_step(
-    seconds: NDArray, errors: NDArray, accumulate: int, current: Sequence[int] = ()
+    seconds: NDArray, errors: NDArray, accumulate: int, current: Sequence[int] = (), most: int = 0
 ) -> list[int]:
     """Return each worker's micro-batches in a step that has ``accumulate`` for each on average.
 
@@ -45,6 +46,7 @@ def divide_step(
         errors: The relative standard errors of those times, ``[n]``.
         accumulate: The micro-batches of each worker under DistributedDataParallel.
         current: The result for the step before.
+        most: The largest count, if it is not 0. It must be above ``accumulate``.
     """
     equal = [accumulate] * len(seconds)
     if not (seconds > 0).all():
@@ -56,7 +58,8 @@ def divide_step(
     for _ in range(sum(equal) - len(counts)):
         worker = next_ends[0][1]
         counts[worker] += 1
-        heapq.heapreplace(next_ends, ((counts[worker] + 1) * times[worker], worker))
+        next_end_s = math.inf if counts[worker] == most else (counts[worker] + 1) * times[worker]
+        heapq.heapreplace(next_ends, (next_end_s, worker))
     acceptable_s = find_step_s(seconds, counts) * (1 + find_tolerance(errors)) + MIN_GAIN_S
     for preferred in equal, list(current):
         if sum(preferred) == sum(equal) and find_step_s(seconds, preferred) <= acceptable_s:

@@ -23,6 +23,9 @@ from offbeat.runtime.distributed.torch_internals import get_forward_pre_hooks
 Owner = TypeVar("Owner")
 ATTRIBUTE = "_offbeat_ownership"
 
+# The wrappers of an unchanged script, which no longer average between the replicas.
+taken_over: weakref.WeakSet[nn.Module] = weakref.WeakSet()
+
 _serials = itertools.count()
 _active: weakref.WeakValueDictionary[int, "Ownership[Any]"] = weakref.WeakValueDictionary()
 
@@ -81,6 +84,8 @@ def _is_second_layer(wrapper: nn.Module, module: nn.Module) -> bool:
 
 def _guard_wrapper(wrapper: nn.Module, module: nn.Module | None = None) -> None:
     """Refuse to train through ``wrapper``. Merely holding one, from an earlier stage, is fine."""
+    if wrapper in taken_over:
+        return
     is_guarded = _refuse_second_layer in get_forward_pre_hooks(wrapper)
     if not is_guarded and _is_second_layer(wrapper, wrapper if module is None else module):
         wrapper.register_forward_pre_hook(_refuse_second_layer)
@@ -89,7 +94,7 @@ def _guard_wrapper(wrapper: nn.Module, module: nn.Module | None = None) -> None:
 @torch.compiler.disable
 def _refuse_second_layer(wrapper: nn.parallel.DistributedDataParallel, inputs: object) -> None:
     communicates = torch.is_grad_enabled() and wrapper.process_group.size() > 1
-    if communicates and _is_second_layer(wrapper, wrapper):
+    if communicates and wrapper not in taken_over and _is_second_layer(wrapper, wrapper):
         raise ConfigError(
             "model: it is wrapped in DistributedDataParallel, which averages every gradient in "
             "addition to DistributedOptimizer. Remove that wrapper: with Accelerate leave the "

@@ -17,7 +17,11 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from offbeat.runtime.distributed.torch_internals import count_collectives, get_backends
+from offbeat.runtime.distributed.torch_internals import (
+    count_collectives,
+    get_backends,
+    list_tensors,
+)
 
 Observer = Callable[[dist.ProcessGroup], None]
 
@@ -36,6 +40,7 @@ class _ThreadState(threading.local):
 _thread = _ThreadState()
 _calling_threads: set[int] = set()  # those that have made a collective call on the default group
 _frames_lock = threading.Lock()
+_readers: list[Callable[[str, list[torch.Tensor]], None]] = []
 
 
 def observe(observer: Observer) -> None:
@@ -47,6 +52,26 @@ def observe(observer: Observer) -> None:
 def stop_observing(observer: Observer) -> None:
     """Undo ``observe``."""
     _thread.observers = [one for one in _thread.observers if one != observer]
+
+
+@contextmanager
+def reading_calls(reader: Callable[[str, list[torch.Tensor]], None]) -> Iterator[None]:
+    """Within the block, give ``reader`` each collective's name and tensors, with the input last."""
+    _wrap_collectives()
+    _readers.append(reader)
+    try:
+        yield
+    finally:
+        _readers.remove(reader)
+
+
+def report_call(name: str, arguments: object) -> bool:
+    """Pass a call of the script to the readers and return True; return False for offbeat's own."""
+    if _thread.is_paused:
+        return False
+    for reader in _readers:
+        reader(name, list_tensors(arguments))
+    return True
 
 
 @contextmanager
@@ -71,7 +96,7 @@ def _wrap(method: Callable[..., Any]) -> Callable[..., Any]:
     def call(group: dist.ProcessGroup, *arguments: object, **options: object) -> Any:
         if group is dist.group.WORLD:
             _calling_threads.add(threading.get_ident())
-        if not _thread.is_paused:
+        if report_call(method.__name__, arguments):
             for observer in _thread.observers:
                 observer(group)
         return method(group, *arguments, **options)

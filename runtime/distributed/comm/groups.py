@@ -67,12 +67,19 @@ def has_gloo(group: dist.ProcessGroup | None) -> bool:
     return "cpu:gloo" in dist.get_backend_config(group)
 
 
+def list_connected_ranks() -> list[int]:
+    """Return the ranks that gloo or NCCL connects: all, or one machine's under ``launch --ddp``."""
+    return getattr(dist.group.WORLD, "machine_ranks", None) or list(range(dist.get_world_size()))
+
+
 def open_host_group() -> dist.ProcessGroup:
-    """Return a gloo group of all ranks, which is not the user's. Every rank must call it."""
+    """Return a gloo group of those ranks, which is not the user's. Every rank must call it."""
     world = dist.group.WORLD
     if world not in _host_groups:
         with follow_nccl_interface():
-            _host_groups[world] = dist.new_group(backend="gloo", timeout=find_timeout(world))
+            _host_groups[world] = dist.new_group(
+                list_connected_ranks(), find_timeout(world), "gloo"
+            )
     return _host_groups[world]
 
 

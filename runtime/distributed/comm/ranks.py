@@ -10,7 +10,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from offbeat.core.errors import ConfigError
 from offbeat.core.tensors import use_device
-from offbeat.runtime.distributed.comm.groups import borrow_group
+from offbeat.runtime.distributed.comm.groups import borrow_group, list_connected_ranks
 from offbeat.runtime.distributed.comm.transport import choose_wire_device
 from offbeat.runtime.distributed.place import explain_missing_group
 
@@ -217,7 +217,7 @@ def select_gossip_group(ranks: Ranks, island: list[int], replica_size: int) -> d
                 f"{[*map(list, islands)]}. Use consecutive ranks for each model."
             )
         return ranks.group
-    if len(members) != dist.get_world_size():
+    if len(members) != len(list_connected_ranks()):
         raise ConfigError(
             f"group: it has several of the ranks {island}, which hold one model together. Give it "
             "one rank of each model, or leave group out."

@@ -167,6 +167,16 @@ class BatchLoop:
             return shares
         return self._setup.parameters.adapters.iterate_unmerged(shares)
 
+    def iterate_own_step(self) -> Iterator[Any]:
+        """Yield once, for a step whose batches the script draws and paces itself."""
+        self._is_run_by_trainer = True
+        return self._iterate_shares(self.position.function_loader.use(tuple), None, True)
+
+    def count_own_batches(self, count: int, batch_size: int | None) -> None:
+        """Note that such a step has had so many batches, before its optimiser steps."""
+        self._status.batches = self._batches_at_step + count
+        self._step_size = StepSize(count, batch_size)
+
     def _iterate_shares(
         self, loader: Iterable[Any], accumulate: int | None, is_equal: bool
     ) -> Generator[Any, None, None]:
@@ -182,7 +192,8 @@ class BatchLoop:
         self._step_size.batches = size
         deal = self.dealer.deal_step(StepRequest(loader, size, is_divided, is_equal))
         self.position.counts_calls = self.position.is_in_step = True
-        is_complete, pacer = deal.is_lock_step, self._connection.pacer
+        is_complete = deal.is_lock_step
+        pacer = None if self._setup.is_unchanged else self._connection.pacer
         try:
             with closing(deal.shares):
                 for slots in deal.shares:

@@ -6,7 +6,7 @@ from statistics import fmean
 from typing import Any
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
-from torch import Tensor, uint8
+from torch import Tensor, strided, uint8
 from torch.optim import Optimizer
 
 from offbeat.core.parameter_vector import get_dense, get_local
@@ -24,6 +24,12 @@ from offbeat.workers.work.optimizers.master_weights import (
 def list_parameter_ids(optimizer: Optimizer) -> set[int]:
     """Return the ids of the parameters that ``optimizer`` has."""
     return {id(p) for group in optimizer.param_groups for p in group["params"]}
+
+
+def has_gradient(optimizer: Optimizer) -> bool:
+    """Return False for a step that only creates the state, as in torch.distributed.checkpoint."""
+    gradients = [p.grad for group in optimizer.param_groups for p in group["params"]]
+    return any(g is not None and (g.layout != strided or get_local(g).any()) for g in gradients)
 
 
 def _list_plain_parts(tensor: Any) -> list[Tensor]:

@@ -50,7 +50,7 @@ class PeerBackend:
         if launch.timing is not None:
             context.connection.pacer = make_timer(launch, context.setup)
         open_journal(launch, context.setup)
-        if len(launch.names) > 1 and not dist.get_rank():
+        if len(launch.names) > 1 and not (dist.get_rank() or launch.is_unchanged):
             watch_default_group()
         self._launch = launch
         self._context = context

@@ -19,7 +19,7 @@ from offbeat.core.parameter_vector import get_local
 from offbeat.core.tensors import dtype_of, is_tensor
 from offbeat.runtime.allreduce.quorum.fingerprints import Fingerprint, make_fingerprint
 from offbeat.runtime.distributed.comm.collectives import unobserved
-from offbeat.runtime.distributed.comm.groups import open_host_group
+from offbeat.runtime.distributed.comm.groups import list_connected_ranks, open_host_group
 from offbeat.runtime.distributed.comm.transport import Transport, wait_for_stream
 from offbeat.runtime.distributed.model.parameters import LoopParameters
 from offbeat.runtime.distributed.state.shards import is_sharded, shard_like
@@ -52,7 +52,8 @@ class MachineProcesses:
         self._parameters = parameters
         self._tensors: list[Any] = parameters.parameters()
         self.is_sharded = any(map(is_sharded, self._tensors))
-        self.rank, self.size = dist.get_rank(), dist.get_world_size()
+        ranks = list_connected_ranks()
+        self._first, self.rank, self.size = ranks[0], ranks.index(dist.get_rank()), len(ranks)
         self._group = open_host_group() if self.size > 1 else None
         self.shapes = [tuple(p.shape) for p in self._tensors]
         self.sizes = [p.numel() for p in self._tensors]
@@ -69,7 +70,7 @@ class MachineProcesses:
         """Return what ``compute`` returns in the first process. The others do not call it."""
         box: list[Any] = [None if self.rank else compute()]
         if self._group is not None:
-            dist.broadcast_object_list(box, 0, self._group)
+            dist.broadcast_object_list(box, self._first, self._group)
         return box[0]
 
     def gather(self, own: T) -> list[T]:
@@ -147,7 +148,7 @@ class MachineProcesses:
                 self._transport.broadcast(vector)
         elif self._group is not None:
             vector = vector.cpu()
-            dist.broadcast(vector, 0, self._group)
+            dist.broadcast(vector, self._first, self._group)
         return vector
 
     def _scatter_shards(self, whole: Array | None, device: torch.device) -> Tensor:
@@ -162,7 +163,7 @@ class MachineProcesses:
                 piece = _convert_to_tensor(whole[start:end]).view(p.shape)
             if self._group is not None and not self._is_scattered_from_first(p):
                 piece = piece.cpu()
-                dist.broadcast(piece, 0, self._group)
+                dist.broadcast(piece, self._first, self._group)
             with unobserved():
                 shard.copy_(get_local(shard_like(piece, p)).reshape(-1))
         if is_tensor(whole):  # the memory of the thread's stream must not outlive this call

@@ -60,11 +60,7 @@ def read_step_settings(setup: Setup, optimizers: Collection[Optimizer]) -> dict[
 
     The rates are not known earlier, because a script may create its scheduler last.
     """
-    rates = {
-        name: values if len(values) > 1 else values[0]
-        for key, name in RATE_NAMES.items()
-        if (values := _list_rates(optimizers, key))
-    }
+    rates = list_rate_settings(optimizers)
     table: dict[str, object] = {"learning_rate": rates, "derived": " ".join(setup.method_notes)}
     table |= {"max_grad_norm": setup.max_grad_norm, "dropped": list(setup.dropped_settings)}
     if setup.is_gossip:
@@ -73,6 +69,15 @@ def read_step_settings(setup: Setup, optimizers: Collection[Optimizer]) -> dict[
         if graph.n <= MAX_GAP_NODES:
             table["spectral_gap"] = effective_gap(graph, graph.period or WINDOW)
     return {key: value for key, value in table.items() if value}
+
+
+def list_rate_settings(optimizers: Collection[Optimizer]) -> dict[str, Any]:
+    """Return the table ``learning_rate`` of experiment.toml."""
+    return {
+        name: values if len(values) > 1 else values[0]
+        for key, name in RATE_NAMES.items()
+        if (values := _list_rates(optimizers, key))
+    }
 
 
 def _list_rates(optimizers: Iterable[Optimizer], key: str) -> list[float]:

@@ -104,6 +104,12 @@ class Counted(JournalEntry):
     evaluations: list[tuple[int, str, float, int]] = []  # as in ``RankStatus``
 
 
+class Summarized(JournalEntry):
+    """An unchanged script has ended."""
+
+    details: dict[str, Any]  # further keys of summary.json
+
+
 class Died(JournalEntry):
     """The script has ended before its run. The driver sets the time."""
 
@@ -123,6 +129,7 @@ AnyEntry = (
     | MeanArrived
     | GraphBegan
     | Counted
+    | Summarized
     | Died
 )
 

@@ -106,6 +106,7 @@ class RunLog:
         self.list_saves: Callable[[], Mapping[str, LastSave | None]] = dict  # by machine
         self._table = table = describe_loop(settings, len(names))
         self._step_settings: Mapping[str, Any] = {}
+        self.details: Mapping[str, Any] = {}  # further keys of summary.json
         with ExitStack() as resources:
             if metrics:
                 from offbeat.runtime.run.prometheus import Exporter
@@ -236,7 +237,7 @@ class RunLog:
                     machine.state = "finished"
             self._publish_machines()
             if is_finished:
-                summary = {"reason": "finished", **self._written_row}
+                summary = {"reason": "finished", **self._written_row, **self.details}
                 self._replace_file("summary.json", (json.dumps(summary, indent=1) + "\n").encode())
             for tracker in self._trackers:
                 tracker.end_run(failed=not is_finished)

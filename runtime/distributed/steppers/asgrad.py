@@ -269,7 +269,10 @@ class AsGradStepper(LateGradientStepper[ServerDetail]):
         del values, data, source, payload
         self._sample = self._sample_model()  # an edit before this batch is part of the model by now
         must_wait = is_in_batch or job == NO_JOB or self._loop_thread is None
-        if must_wait:
+        if self._setup.is_unchanged:  # it may evaluate, save or edit the model after any step
+            rounds.wait_for_rounds(needed)
+            self._met_sample = self._sample_all_weights()
+        elif must_wait:
             rounds.wait_for_rounds(needed)
         else:
             self.hurry()

@@ -47,7 +47,7 @@ class BackgroundThread:
         self._stepper = stepper
         self._monitor = monitor
         self._rank = dist.get_rank()
-        self._is_alone_in_emulation = clock.is_emulated() and dist.get_world_size() == 1
+        self._is_alone_in_emulation = clock.is_emulated() and len(connection.all_ranks) == 1
         self._script = threading.get_ident()
         self._last_call: FrameType | None = None  # the collective that blocked the last poll
         self._stalled_polls = 0

@@ -140,6 +140,7 @@ class ChangedSteps:
         self._is_measuring = self._sampler is not None
         self._states: dict[str, np.ndarray] = {}
         self._pending: dict[str, PendingSample] = {}
+        self._last_changes: dict[Optimizer, StepChanges] = {}
 
     # -- Steps -----------------------------------------------------------------------------------
 
@@ -149,6 +150,7 @@ class ChangedSteps:
         ``vectors`` are the same gradient as a vector, followed by MoTEF's momentum.
         """
         changes = self._measure(optimizer, vectors) if self._is_measuring else self._changes
+        self._last_changes[optimizer] = changes
         keeps_remainders = self._is_measuring and self._parameters.is_rounded
         with (
             changes.apply_to(optimizer) as factors,
@@ -157,6 +159,10 @@ class ChangedSteps:
             self._optimizers.step(optimizer, is_shortened=keeps_remainders)
         if changes.spreads_momentum:
             self.look_ahead |= changes.find_look_ahead(optimizer)
+
+    def find_changes(self, optimizer: Optimizer) -> StepChanges:
+        """Return the changes with which an optimiser has last stepped, or would first."""
+        return self._last_changes.get(optimizer, self._changes)
 
     def _measure(self, optimizer: Optimizer, vectors: Sequence[Array]) -> StepChanges:
         """Return the changes for this step, and start to read the sample for the next one."""
@@ -168,7 +174,7 @@ class ChangedSteps:
         if key not in self._states:
             is_warm = is_tracked and is_trained(optimizer)
             self._states[key] = make_meter_state(self._sampler.sample, is_warm)
-            if self._changes.spreads_momentum and options is not None:
+            if (self._changes.spreads_momentum or is_tracked) and options is not None:
                 self._add_past_steps(optimizer, options, self._states[key])
         meter = self._update_meter(key)
         if options is not None:

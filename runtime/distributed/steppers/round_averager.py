@@ -69,6 +69,7 @@ class RoundAverager(RoundMethod[GradientDetail]):
         self._copy = GradientCopy(parameters)
         self._divider = divider
         self._is_warmup = is_warmup
+        self._is_unchanged = context.setup.is_unchanged
         self._offloads = not may_share_device(parameters.device)  # with the round thread
         self._averagings = 0  # the means that the current batch has received
         self._batch = BatchState.COMPUTING
@@ -131,7 +132,8 @@ class RoundAverager(RoundMethod[GradientDetail]):
 
     @property
     def _has_scaler(self) -> bool:
-        return any(
+        """Whether the script handles overflows. An unchanged one expects to see them, as in DDP."""
+        return self._is_unchanged or any(
             isinstance(registered, torch.amp.GradScaler) and registered.is_enabled()
             for registered in self._position.objects.values()
         )

@@ -94,10 +94,15 @@ class TicketDealer:
         slots = [self.find_own_slot(first + place) for place in places]
         if isinstance(feed, SamplerFeed) and feed.dealer is not None:
             feed.dealer.expect(slots, period=size * len(self._connection.all_ranks))
+        announces_batches = self._has_jobs and self._setup.is_unchanged  # for the look-ahead
+        if announces_batches:
+            self._stepper.expect_step(True)
         try:
             yield slots
         finally:
             self.position.should_stop |= self.is_last_turn
+        if announces_batches:
+            self._stepper.expect_step(False)
 
     def _iterate_shared(self, first_slot: int, size: int, is_divided: bool) -> Shares:
         """Yield the slots of each share that this rank is free to take before the step is over."""

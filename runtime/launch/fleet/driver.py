@@ -44,7 +44,10 @@ SLOW_START_S = 120.0  # after which it asks whether the script has a Distributed
 GROWING_STEPS = 3  # after which a script has allocated its memory
 MEMORY_S = 0.1  # between two looks at the free memory until then
 THREADS = "OMP_NUM_THREADS"
-WRAP = 'Wrap its optimiser: optimizer = offbeat.DistributedOptimizer(model, optimizer, "allreduce")'
+WRAP = (
+    "To run a DDP script as it is, pass --ddp in place of --script. Or wrap its optimiser: "
+    'optimizer = offbeat.DistributedOptimizer(model, optimizer, "allreduce")'
+)
 
 
 class Phase(IntEnum):
@@ -324,6 +327,11 @@ class FleetDriver:
             return
         if code:
             self._failure = f"{name} has ended with {describe_exit(code)}. Its output is in {path}."
+        elif self._plan.is_unchanged:
+            self._failure = (
+                f"--ddp: {script} has ended on {name} without calling init_process_group(). Pass "
+                "it the arguments with which it trains under torchrun, after --."
+            )
         elif phase is Phase.STARTED:
             self._failure = (
                 f"--script: {script} has ended on {name} without creating a DistributedOptimizer, "

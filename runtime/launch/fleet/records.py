@@ -86,6 +86,7 @@ class FleetRecords:
         self._settings = self._graph = ""
         self._step_settings: Mapping[str, Any] = {}
         self._start: dict[str, int] = {}  # what the first batch of this launch has shown
+        self._details: Mapping[str, Any] = {}  # of an unchanged script
         self._step_offsets: dict[int, int] = {}  # by stage
         self._row_s = self._published_s = -math.inf
         folder.append(loop_folder.EVENTS, "")
@@ -174,6 +175,8 @@ class FleetRecords:
                 self._graph = entry.edges
                 event = Event(time_s, self.step, "all", GRAPH, entry.edges)
                 self._folder.append_row(loop_folder.EVENTS, msgspec.structs.asdict(event))
+            case journal.Summarized() if not index:
+                self._details = entry.details
             case journal.Counted():
                 if not entry.rank:
                     self._count_progress(index, entry, time_s)
@@ -291,7 +294,8 @@ class FleetRecords:
             workers.append({"name": machine.name, "batches": machine.totals.batches, **times_s})
         self._write_machines()
         self._folder.flush()
-        summary = {"reason": reason, **row, **self._start, **extra, "workers": workers}
+        summary = {"reason": reason, **row, **self._start, **extra, **self._details}
+        summary["workers"] = workers
         self._count_evaluation_time()
         if (total_s := len(workers) * (self.time_s - self._earlier_s)) > 0:
             summary[EVALUATION_SHARE] = self._evaluating_s / total_s

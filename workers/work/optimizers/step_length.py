@@ -216,7 +216,7 @@ def make_meter_state(sample: EntrySample, is_trained: bool = False) -> NDArray:
 
 
 def add_past_steps(state: NDArray, square: float, steps: float, beta: float, parts: int) -> None:
-    """Tell a new meter of AsGrad that the optimiser's second moment is not empty.
+    """Tell a new meter that the optimiser's second moment is not empty.
 
     After a checkpoint of DDP, that moment is of mean gradients, and needs no factor yet. The meter
     takes the past steps to have had the mean gradient that it measures first.
@@ -321,6 +321,8 @@ class StepMeter:
             signal = square / self._find_momentum_weight() ** 2
             implied = signal + _dot(noise, noise) / self._measurement.nodes
             last_factor = self._readings.factor
+            if not last_factor:  # see ``add_past_steps``
+                self._readings.implied *= implied or 1.0
             self._update_factor(given, implied, options.beta)
             self._damp_oscillation(v, m, last_factor, lam)
         self._kept[:] = m

@@ -135,10 +135,11 @@ class LedgerDealer:
     @property
     def is_lock_step(self) -> bool:
         """Whether the next step of the optimiser waits for every live machine."""
-        return not self._setup.is_timed or self._stepper.current is not self._stepper
+        is_shared = self._setup.is_timed and not self._setup.is_unchanged
+        return not is_shared or self._stepper.current is not self._stepper
 
     def deal_step(self, request: StepRequest) -> Deal:
-        if not self._monitor.is_out_of_step:  # since the last meeting
+        if not (self._monitor.is_out_of_step or self._setup.is_unchanged):  # after a meeting
             self._stepper.follow_clock(True)
         self._monitor.loop = "batches()"
         self._monitor.is_out_of_step = True
@@ -314,7 +315,7 @@ class LedgerDealer:
             self._skip_fatal_batches(feed)
             reserved = member.list_reserved(feed.key)
         is_due = self._is_batch_due(run_batches) and not ledger.has_ended
-        if is_due and self._has_had_batch and not self._stepper.has_job:
+        if is_due and self._has_had_batch and not (self._stepper.has_job or self.is_lock_step):
             # Machines in a later step may keep their jobs until this one has come there too.
             if all(ledger.statuses[node].run_step <= step for node in ledger.sources):
                 member.requests.lacks_job = True
@@ -346,7 +347,7 @@ class LedgerDealer:
                     "offbeat.SharedBatchSampler without num_replicas, or give DistributedSampler "
                     "offbeat.get_world_size() and offbeat.get_rank()."
                 )
-        elif not (self._session.knows_rank or rank_was_read.is_set()):
+        elif not (self._session.knows_rank or rank_was_read.is_set() or self._setup.is_unchanged):
             self._connection.warn_on_first_rank(
                 "loader: every machine has a rank 0 of torch.distributed, so all may read the same "
                 "batches. Use offbeat.SharedBatchSampler, or split the data by offbeat.get_rank()."

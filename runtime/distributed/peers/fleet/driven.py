@@ -1,6 +1,5 @@
 """Sets up the journal and the emulation of a machine under ``offbeat launch --fleet``."""
 
-import os
 import zlib
 from functools import partial
 from pathlib import Path
@@ -27,6 +26,7 @@ from offbeat.runtime.emulation.batches import Averaging, BatchPacer
 from offbeat.runtime.emulation.machine import EmulatedMachine, open_emulation
 from offbeat.runtime.experiment.loop_memory import ROUND_VECTORS, estimate_loop_memory
 from offbeat.runtime.experiment.memory import ADAM_STATES
+from offbeat.runtime.experiment.unchanged import BATCH_SIZE
 from offbeat.topologies.healing import join_rounds
 
 STAND_IN_NOTE = (
@@ -41,13 +41,14 @@ def open_journal(launch: LaunchSettings, setup: Setup) -> None:
         return
     table = describe_loop(setup.settings, len(launch.names))
     table["balance"] = "micro-batches" if setup.is_balanced else "none"
+    table["balance"] = BATCH_SIZE if setup.resizes_batches else table["balance"]
     machine = find_emulation(launch)
     if machine is not None and find_value_scale(machine.settings.fleet, setup) != 1:
         table["fleet"]["parameters"] = machine.settings.fleet.parameters  # it has a stand-in
     if machine is not None and setup.is_ddp:
         table["algorithm"]["name"] = "ddp"
-    journal.open(Path(launch.scratch), int(os.environ["LOCAL_RANK"]))
-    if journal.on_weights is not None and not (launch.index or int(os.environ["LOCAL_RANK"])):
+    journal.open(Path(launch.scratch), launch.process_index)
+    if journal.on_weights is not None and not (launch.index or launch.process_index):
         journal.read_weights = partial(_summarize_weights, setup.parameters)
     journal.note(Opened, tomli_w.dumps(table), estimate_host_bytes(setup))
 
@@ -89,7 +90,7 @@ def find_emulation(launch: LaunchSettings) -> EmulatedMachine | None:
     """Return the emulated machine if this is its first process, and otherwise None."""
     if not launch.emulation:
         return None
-    return open_emulation(launch.emulation, launch.index, int(os.environ["LOCAL_RANK"]))
+    return open_emulation(launch.emulation, launch.index, launch.process_index)
 
 
 def make_pacer(launch: LaunchSettings, setup: Setup) -> BatchPacer | None:

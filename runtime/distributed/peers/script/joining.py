@@ -13,6 +13,7 @@ from offbeat.core.system import retain_memory_of_threads
 from offbeat.runtime.allreduce.quorum.views import BEGUN, Position
 from offbeat.runtime.distributed.peers.disk.attempts import Attempt
 from offbeat.runtime.distributed.peers.fleet.driven import find_emulation
+from offbeat.runtime.distributed.peers.group import run_links
 from offbeat.runtime.distributed.peers.island import MachineProcesses
 from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings
 from offbeat.runtime.distributed.peers.thread.exchange import PeerExchange
@@ -78,8 +79,10 @@ def connect_machine(
     emulation = find_emulation(launch)
 
     def open_links(wake: Callable[[], None], describe: Callable[[], dict[str, Any]]) -> StageLinks:
-        if emulation is not None:
-            links: Links = EmulatedLinks(emulation, launch.index)
+        if launch.is_unchanged:
+            links: Links = run_links.opened[0].open_channel(wake, describe)
+        elif emulation is not None:
+            links = EmulatedLinks(emulation, launch.index)
         else:
             links = PeerLinks(
                 list(map(PeerAddress, launch.names, launch.endpoints)),

@@ -433,7 +433,8 @@ class PeerSession:
             if self._emulation is not None:
                 self._emulation.scheduler.wait_for_round_thread()
             self._thread.join()
-            if self._emulation is not None and self.member.ledger.has_ended:
+            closes_links = self.member.ledger.has_ended and not self.launch.is_unchanged
+            if self._emulation is not None and closes_links:
                 self._emulation.wait_for_other_machines(self.launch.timeout_s)
         self.is_over = True
 

@@ -326,7 +326,7 @@ class PeerExchange:
         if member.is_waiting:
             is_new = self._last_wait != self._describe_wait()
             return now_s if is_new or rounds.is_requested else self._find_poll_s()
-        if not rounds.is_requested:
+        if not rounds.is_requested or self._launch.is_unchanged:
             return math.inf
         if member.is_away_for(self._launch.timeout_s, now_s):
             return now_s

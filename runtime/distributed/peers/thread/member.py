@@ -291,6 +291,8 @@ class RunMember:
 
     def is_away_for(self, least_s: float, now_s: float) -> bool:
         """Return whether the script has been silent for ``least_s`` and for many batch times."""
+        if self._launch.is_unchanged:  # the timeout of its process group applies
+            return False
         away_s = now_s - self.requests.seen_s
         return away_s > least_s and away_s > SLOW_FACTOR * median_high(self.requests.durations_s)
 
@@ -458,6 +460,12 @@ class RunMember:
             self.restarting.pop(node, None)
             self.add_event("joined", node, "" if notes[node].has_model else "it copies the model")
         for node, note in notes.items():
+            if node in rejected and self._launch.is_unchanged:
+                raise Diverged(
+                    f"at step {self.run_step}, {self._launch.names[node]} cannot go on: "
+                    f"{rejected[node]}. Lower the learning rate, or change the weights in the same "
+                    "way on all ranks."
+                )
             if node in rejected:
                 why = f"{rejected[node]}. It continues from a peer's model."
                 self.add_event("rejected", node, why)

@@ -9,15 +9,15 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import zip_longest
 from pathlib import Path
+from typing import Protocol
 
 import msgspec
 
 from offbeat.core.errors import ComputeError, ConfigError, PeerError
 from offbeat.runtime.allreduce.quorum.rounds import decode_item
-from offbeat.runtime.emulation.machine_links import EmulatedLinks
 from offbeat.runtime.gossip.live.messages import Envelope
 from offbeat.runtime.messaging.effects import Send
-from offbeat.runtime.network.links import LinkEvent, PeerLinks
+from offbeat.runtime.network.links import LinkEvent
 from offbeat.runtime.network.protocol.peer import DIFFER_S, describe_difference
 
 log = logging.getLogger("offbeat")
@@ -25,7 +25,19 @@ log = logging.getLogger("offbeat")
 STAGE = "stage"  # the first message on each link
 MAX_NAMED_SETTINGS = 3
 
-Links = PeerLinks | EmulatedLinks
+
+class Links(Protocol):
+    """A machine's reliable and ordered links to all others. ``PeerLinks`` describes the methods."""
+
+    is_established: bool
+
+    @property
+    def bytes_sent(self) -> int: ...
+    def find_last_transfer_s(self, now_s: float) -> float: ...
+    def send(self, sends: Iterable[Send]) -> None: ...
+    def reject(self, node: int, error: PeerError) -> None: ...
+    def receive(self) -> Iterator[LinkEvent | Envelope]: ...
+    def close(self) -> None: ...
 
 
 @dataclass

@@ -1,0 +1,382 @@
+"""A process group of ``torch.distributed`` whose collectives travel over a run's links.
+
+Each collective is one exchange, in which a rank sends directly to those that need its values. A
+large all-reduce or broadcast is two: each rank completes one part, and then sends that to all. All
+ranks reduce in the order of the ranks, so they get the same bits. A collective has ended when its
+call returns, also with ``async_op=True``. Only ``irecv`` leaves its work to ``wait``.
+"""
+
+import itertools
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from datetime import timedelta
+from functools import reduce
+from typing import Any, ClassVar
+
+import numpy as np
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from offbeat.core.errors import ComputeError
+from offbeat.runtime.distributed.comm import collectives
+from offbeat.runtime.distributed.peers.group.parcels import (
+    Address,
+    Bytes,
+    Courier,
+    Exchange,
+    Parcel,
+)
+from offbeat.runtime.distributed.peers.group.timing import timing_collective
+
+BACKEND = "offbeat"
+DIRECT_BYTES = 2**16  # up to this size, a second latency would cost more than the further bytes
+OPERATIONS: dict[str, Callable[[Tensor, Tensor], Tensor]] = {
+    "SUM": torch.add,
+    "AVG": torch.add,
+    "PREMUL_SUM": torch.add,
+    "PRODUCT": torch.mul,
+    "MIN": torch.minimum,
+    "MAX": torch.maximum,
+    "BAND": torch.bitwise_and,
+    "BOR": torch.bitwise_or,
+    "BXOR": torch.bitwise_xor,
+}
+
+
+def _encode(tensor: Tensor) -> Bytes:
+    """Return a copy of a tensor's bytes, which the script may change while they travel."""
+    flat = torch.empty(tensor.numel(), dtype=tensor.dtype, device="cpu")
+    flat.view(tensor.shape).copy_(tensor)
+    return flat.view(torch.uint8).numpy()
+
+
+def _decode(data: Bytes, like: Tensor) -> Tensor:
+    """Return bytes as a tensor on the host, with the shape and the dtype of another."""
+    if len(data) != like.numel() * like.itemsize:
+        raise ComputeError(
+            f"a collective call expects {like.numel()} values of {like.dtype}, but another rank "
+            f"has sent {len(data) / like.itemsize:g}. Pass tensors of the same size on all ranks."
+        )
+    tensor = torch.empty(like.numel(), dtype=like.dtype, device="cpu")
+    np.copyto(tensor.view(torch.uint8).numpy(), data)
+    return tensor.view(like.shape)
+
+
+def _combine(pieces: Sequence[Tensor], options: Any) -> Tensor:
+    operation = dist.ReduceOp(dist.ReduceOp.SUM) if options is None else options.reduceOp
+    name = operation.op.name
+    result = reduce(OPERATIONS[name], pieces)
+    if name == "PREMUL_SUM":
+        return result * torch.as_tensor(operation.__getstate__()[1]).cpu().reshape(())
+    return result / len(pieces) if name == "AVG" else result
+
+
+class LinkWork(dist.Work):
+    """The handle of a call with these ``results``, which ``finish`` has yet to complete."""
+
+    def __init__(self, results: Sequence[Any], finish: Callable[[], None] | None = None) -> None:
+        super().__init__()
+        self._results = list(results)
+        self._finish = finish
+
+    def wait(self, timeout: timedelta | None = None) -> bool:
+        """Complete the call."""
+        finish, self._finish = self._finish, None
+        if finish is not None:
+            finish()
+        return True
+
+    def is_completed(self) -> bool:
+        """Complete the call, since a script that polls would otherwise never see it end."""
+        return self.wait()
+
+    def result(self) -> list[Any]:
+        """Return the call's tensors."""
+        return self._results
+
+    def get_future(self) -> torch.futures.Future[list[Any]]:
+        """Return a future that has the call's tensors."""
+        self.wait()
+        future: torch.futures.Future[list[Any]] = torch.futures.Future()
+        future.set_result(self._results)
+        return future
+
+
+class LinkGroup(dist.ProcessGroup):
+    """The group of these ``ranks`` of the run. Its methods are those that torch calls.
+
+    Args:
+        courier: Carries this rank's parcels.
+        ranks: The members' ranks in the run.
+        series: A name that the group has on all members, and that no other group has.
+        store: The keys of the group on this machine.
+        timeout: How long a call may wait.
+
+    Attributes:
+        machine_ranks: The ranks of this machine, which also have a real back end.
+        reduced_bytes: The size of the tensors that all groups have all-reduced in this process.
+    """
+
+    reduced_bytes: ClassVar[int] = 0
+
+    def __init__(
+        self,
+        courier: Courier,
+        ranks: Sequence[int],
+        series: str,
+        store: dist.Store,
+        timeout: timedelta,
+    ) -> None:
+        super().__init__(ranks.index(courier.rank), len(ranks))  # type: ignore[call-arg,arg-type]
+        self._courier = courier
+        self._ranks = ranks
+        self._series = series
+        self._store = store
+        self._timeout_s = timeout.total_seconds()
+        self._members = range(len(ranks))
+        self._own = ranks.index(courier.rank)
+        self._numbers: dict[object, Iterator[int]] = defaultdict(itertools.count)
+        self._call = self._name = self._description = ""
+        self.machine_ranks = list(courier.machine_ranks)
+
+    # -- Exchanges ---------------------------------------------------------------------------------
+
+    @contextmanager
+    def _calling(self, name: str, *tensors: Tensor) -> Iterator[None]:
+        is_of_script = collectives.report_call(name, tensors)
+        self._call = f"{name}({', '.join(sorted({str(one.dtype) for one in tensors}))})"
+        self._courier.wait_for_turn()
+        with timing_collective(name, is_of_script), torch.no_grad():
+            yield
+
+    def _exchange(self, sent: Mapping[int, Tensor], received: Mapping[int, Tensor]) -> None:
+        """Send tensors to members, and overwrite others with what members send, both by index."""
+        for target, value in zip(received.values(), self._transfer(sent, received), strict=True):
+            target.copy_(value)
+
+    def _transfer(self, sent: Mapping[int, Tensor], like: Mapping[int, Tensor]) -> list[Tensor]:
+        """Like ``_exchange``, but return new tensors on the host."""
+        number, ranks, rank = next(self._numbers[None]), self._ranks, self._courier.rank
+        encoded = {id(tensor): tensor for member, tensor in sent.items() if member != self._own}
+        data = {key: _encode(tensor) for key, tensor in encoded.items()}
+        parcels = [
+            Parcel(Address(self._series, number, rank, ranks[member]), self._call, data[id(tensor)])
+            for member, tensor in sent.items()
+            if member != self._own
+        ]
+        senders = [member for member in like if member != self._own]
+        awaited = [Address(self._series, number, ranks[member], rank) for member in senders]
+        self._courier.send(Exchange(parcels, awaited), ranks)
+        arrived = self._courier.receive(awaited, self._call, self._timeout_s)
+        by_sender = dict(zip(senders, arrived, strict=True))
+        if self._own in like:
+            by_sender[self._own] = _encode(sent[self._own])
+        return [_decode(by_sender[member], tensor) for member, tensor in like.items()]
+
+    def _for_all(self, tensor: Tensor) -> dict[int, Tensor]:
+        return dict.fromkeys(self._members, tensor)
+
+    def _divide(self, tensor: Tensor) -> dict[int, Tensor]:
+        """Return each member's part of a contiguous tensor."""
+        return dict(enumerate(tensor.view(-1).tensor_split(len(self._members))))
+
+    def _reduce_parts(self, parts: Mapping[int, Tensor], options: Any) -> Tensor:
+        """Return this rank's part, combined with the same part of all members."""
+        return _combine(self._transfer(parts, self._for_all(parts[self._own])), options)
+
+    def _reduce_everywhere(self, tensor: Tensor, options: Any) -> None:
+        dense = tensor.to_dense().contiguous()
+        LinkGroup.reduced_bytes += dense.nbytes
+        if dense.nbytes <= DIRECT_BYTES:
+            dense.copy_(self._reduce_parts(self._for_all(dense), options))
+        else:
+            parts = self._divide(dense)
+            self._exchange(self._for_all(self._reduce_parts(parts, options)), parts)
+        tensor.copy_(dense.to_sparse(tensor.sparse_dim()) if tensor.is_sparse else dense)
+
+    # -- Collectives -------------------------------------------------------------------------------
+
+    def allreduce(self, tensors: list[Tensor], opts: Any = None) -> LinkWork:
+        """Combine each tensor with those of all members."""
+        with self._calling("all_reduce", *tensors):
+            for tensor in tensors:
+                self._reduce_everywhere(tensor, opts)
+        return LinkWork(tensors)
+
+    def reduce(self, tensors: list[Tensor], opts: Any) -> LinkWork:
+        """Combine a tensor with those of all members, on the root."""
+        (tensor,) = tensors
+        with self._calling("reduce", tensor):
+            like = self._for_all(tensor) if self._own == opts.rootRank else {}
+            if pieces := self._transfer({opts.rootRank: tensor}, like):
+                tensor.copy_(_combine(pieces, opts))
+        return LinkWork(tensors)
+
+    def broadcast(self, tensors: list[Tensor], opts: Any) -> LinkWork:
+        """Give all members the root's tensor."""
+        (tensor,) = tensors
+        root, is_root = opts.rootRank, self._own == opts.rootRank
+        with self._calling("broadcast", tensor):
+            if tensor.nbytes <= DIRECT_BYTES or len(self._members) <= 2:
+                sent, received = (self._for_all(tensor), {}) if is_root else ({}, {root: tensor})
+                self._exchange(sent, received)
+                return LinkWork(tensors)
+            dense = tensor.contiguous()
+            parts = self._divide(dense)
+            own = parts[self._own]
+            self._exchange(parts if is_root else {}, {} if is_root else {root: own})
+            others = {member: own for member in self._members if member != root}
+            self._exchange(others, {} if is_root else parts)
+            if dense is not tensor and not is_root:
+                tensor.copy_(dense)
+        return LinkWork(tensors)
+
+    def allgather(self, outputs: list[list[Tensor]], inputs: list[Tensor], opts: Any = None) -> Any:
+        """Give all members the tensor of each."""
+        with self._calling("all_gather", *inputs):
+            for by_member, tensor in zip(outputs, inputs, strict=True):
+                self._exchange(self._for_all(tensor), dict(enumerate(by_member)))
+        return LinkWork([tensor for by_member in outputs for tensor in by_member])
+
+    def all_gather_single_coalesced(
+        self, outputs: list[Tensor], inputs: list[Tensor], opts: Any = None
+    ) -> LinkWork:
+        """Like ``allgather``, into the parts of one tensor for each input."""
+        self.allgather([list(self._divide(one).values()) for one in outputs], inputs)
+        return LinkWork(outputs)
+
+    def all_gather_single(self, output: Tensor, tensor: Tensor, opts: Any = None) -> LinkWork:
+        """Like ``allgather``, into the parts of one tensor."""
+        return self.all_gather_single_coalesced([output], [tensor])
+
+    def gather(self, outputs: list[list[Tensor]], inputs: list[Tensor], opts: Any) -> LinkWork:
+        """Give the root the tensor of each member."""
+        by_member = outputs[0] if self._own == opts.rootRank else []
+        with self._calling("gather", *inputs):
+            self._exchange({opts.rootRank: inputs[0]}, dict(enumerate(by_member)))
+        return LinkWork(by_member)
+
+    def scatter(self, outputs: list[Tensor], inputs: list[list[Tensor]], opts: Any) -> LinkWork:
+        """Give each member its tensor of the root's."""
+        by_member = inputs[0] if self._own == opts.rootRank else []
+        with self._calling("scatter", *outputs):
+            self._exchange(dict(enumerate(by_member)), {opts.rootRank: outputs[0]})
+        return LinkWork(outputs)
+
+    def reduce_scatter(
+        self, outputs: list[Tensor], inputs: list[list[Tensor]], opts: Any = None
+    ) -> LinkWork:
+        """Give each member the combination of all members' tensors for it."""
+        with self._calling("reduce_scatter", *outputs):
+            for output, parts in zip(outputs, inputs, strict=True):
+                output.copy_(self._reduce_parts(dict(enumerate(parts)), opts).view(output.shape))
+        return LinkWork(outputs)
+
+    def reduce_scatter_single_coalesced(
+        self, outputs: list[Tensor], inputs: list[Tensor], opts: Any = None
+    ) -> LinkWork:
+        """Like ``reduce_scatter``, from the parts of one tensor for each output."""
+        parts = [list(self._divide(tensor.contiguous()).values()) for tensor in inputs]
+        return self.reduce_scatter(outputs, parts, opts)
+
+    def reduce_scatter_single(self, output: Tensor, tensor: Tensor, opts: Any = None) -> LinkWork:
+        """Like ``reduce_scatter``, from the parts of one tensor."""
+        return self.reduce_scatter_single_coalesced([output], [tensor], opts)
+
+    def alltoall(self, outputs: list[Tensor], inputs: list[Tensor], opts: Any = None) -> LinkWork:
+        """Give each member its tensor of every member's."""
+        with self._calling("all_to_all", *inputs):
+            self._exchange(dict(enumerate(inputs)), dict(enumerate(outputs)))
+        return LinkWork(outputs)
+
+    def all_to_all_single(
+        self,
+        output: Tensor,
+        tensor: Tensor,
+        output_sizes: list[int],
+        input_sizes: list[int],
+        opts: Any = None,
+    ) -> LinkWork:
+        """Like ``alltoall``, between the rows of two tensors."""
+        outputs, inputs = (
+            list(whole.split(sizes) if sizes else whole.tensor_split(len(self._members)))
+            for whole, sizes in ((output, output_sizes), (tensor, input_sizes))
+        )
+        self.alltoall(outputs, inputs)
+        return LinkWork([output])
+
+    def barrier(self, opts: Any = None) -> LinkWork:
+        """Wait for all members."""
+        with self._calling("barrier"):
+            nothing = self._for_all(torch.empty(0, device="cpu"))
+            self._transfer(nothing, nothing)
+        return LinkWork([])
+
+    def monitored_barrier(self, timeout: object = None, wait_all_ranks: bool = False) -> None:
+        """Wait for all members. Like any call, it names one that does not come."""
+        self.barrier()
+
+    # Other names of these methods, in torch's compiled code or in its earlier versions.
+    allreduce_coalesced = allreduce
+    _allgather_base = all_gather_single
+    allgather_into_tensor_coalesced = all_gather_single_coalesced
+    _reduce_scatter_base = reduce_scatter_single
+    reduce_scatter_tensor_coalesced = reduce_scatter_single_coalesced
+    alltoall_base = all_to_all_single
+
+    # -- Between two ranks -------------------------------------------------------------------------
+
+    def _address(self, sender: int, receiver: int, tag: int) -> Address:
+        number = next(self._numbers[sender, receiver, tag])
+        return Address(f"{self._series} {tag}", number, self._ranks[sender], self._ranks[receiver])
+
+    def send(self, tensors: list[Tensor], member: int, tag: int) -> LinkWork:
+        """Send a tensor to a member."""
+        with self._calling("send"):
+            parcel = Parcel(self._address(self._own, member, tag), "recv()", _encode(tensors[0]))
+            self._courier.send(Exchange([parcel], []), ())
+        return LinkWork(tensors)
+
+    def recv(self, tensors: list[Tensor], member: int, tag: int) -> LinkWork:
+        """Return the handle whose ``wait`` receives a tensor from a member."""
+        awaited = [self._address(member, self._own, tag)]
+
+        def finish() -> None:
+            with self._calling("recv"):
+                self._courier.send(Exchange([], awaited), ())
+                (data,) = self._courier.receive(awaited, "recv()", self._timeout_s)
+                tensors[0].copy_(_decode(data, tensors[0]))
+
+        return LinkWork(tensors, finish)
+
+    def recv_anysource(self, tensors: list[Tensor], tag: int) -> LinkWork:
+        """Raise an error, as NCCL does."""
+        raise ComputeError("recv(): under offbeat launch, it needs the sender. Pass src.")
+
+    # -- What torch asks of a group without a back end -----------------------------------------------
+
+    def getBackendName(self) -> str:
+        """Return the name under which the group's creator is registered."""
+        return BACKEND
+
+    def getGroupName(self) -> str:
+        """Return the name by which compiled code finds the group."""
+        return self._name
+
+    def setGroupName(self, name: str) -> None:
+        """Keep the group's name."""
+        self._name = name
+
+    def getGroupDesc(self) -> str:
+        """Return the group's description."""
+        return self._description
+
+    def setGroupDesc(self, description: str) -> None:
+        """Keep the group's description."""
+        self._description = description
+
+    def get_group_store(self) -> dist.Store:
+        """Return the group's keys on this machine."""
+        return self._store

@@ -1,0 +1,1 @@
+"""Runs a script that was written for DistributedDataParallel with another method."""

@@ -1,0 +1,215 @@
+"""Trains an unchanged script's models with the steppers that a ported script has."""
+
+import inspect
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, closing, contextmanager
+from types import SimpleNamespace
+from typing import cast
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+from torch.optim import LBFGS, SGD, Optimizer
+
+from offbeat.core.errors import ConfigError
+from offbeat.core.system import retain_freed_memory
+from offbeat.runtime.distributed.comm.collectives import unobserved
+from offbeat.runtime.distributed.reporting.first_step import StepSize, read_step_settings
+from offbeat.runtime.distributed.settings import MethodArguments
+from offbeat.runtime.distributed.stages import open_replica
+from offbeat.runtime.distributed.steppers.gossip import CARRIED, GossipStepper
+from offbeat.runtime.distributed.unchanged.moments import MomentScale
+from offbeat.runtime.distributed.unchanged.records import ScriptRecords
+from offbeat.runtime.distributed.unchanged.training import Training, WrappedModels
+
+SCALER_ATTRIBUTES = "found_inf", "grad_scale"  # that GradScaler gives a fused optimiser
+
+
+class ReplicaTraining(Training):
+    """The base of the trainings that have a ``Replica``, which steps the ``stepped`` optimisers.
+
+    Args:
+        model: The script's wrapped modules.
+        optimizers: The script's optimisers of those.
+        stepped: The optimisers that the method gets.
+        arguments: The method.
+        group: The ranks that gloo or NCCL connects; None for all.
+        records: The run's records.
+        first_step: The number of steps before this training.
+    """
+
+    def __init__(
+        self,
+        model: WrappedModels,
+        optimizers: Sequence[Optimizer],
+        stepped: Sequence[Optimizer],
+        arguments: MethodArguments,
+        group: dist.ProcessGroup | None,
+        records: ScriptRecords,
+        first_step: int,
+    ) -> None:
+        super().__init__(model, optimizers)
+        self._stepped = stepped
+        self._records = records
+        algorithm, topology, options = arguments
+        buffers = [(buffer, buffer.clone()) for buffer in model.buffers()]
+        for number, optimizer in enumerate(stepped):
+            self._replica = open_replica(model, optimizer, algorithm, topology, group, options)
+            self._replica.optimizers.add(number, optimizer)
+        for buffer, value in buffers:  # the script's wrapper decides whether they are broadcast
+            buffer.copy_(value)
+        replica = self._replica
+        if len(replica.optimizers.in_use) < len(stepped):
+            raise ConfigError(
+                f"algorithm: {replica.setup.name} takes one optimiser, but the script has "
+                f"{len(stepped)}. Use allreduce, asgrad or delayed-nesterov-auto."
+            )
+        if replica.parameters.device.type == "cpu":
+            retain_freed_memory()  # every round frees and allocates whole models
+        replica.loop.position.step = self._first_step = first_step
+        self.pacer = replica.connection.pacer
+        status, team = replica.connection.board.own, replica.loop.team
+        records.follow(status, replica.setup.settings, team.read_progress)
+
+    def begin_step(self) -> None:
+        self._shares = self._replica.loop.iterate_own_step()
+        if next(self._shares, None) is None:  # a study has stopped the run
+            raise SystemExit(0)
+
+    def _step_replica(self, number: int, size: StepSize, **of_scaler: object) -> bool:
+        replica, optimizer = self._replica, self._stepped[number]
+        replica.loop.count_own_batches(size.batches, size.batch_size)
+        if replica.loop.position.step == self._first_step:
+            self._records.note_first_step(read_step_settings(replica.setup, self._stepped))
+        steps = replica.optimizers.steps
+        scaled = SimpleNamespace(param_groups=optimizer.param_groups, **of_scaler)
+        with replica.step_lock:
+            replica.step(cast(Optimizer, scaled), number, optimizer, None)
+        return replica.optimizers.steps > steps
+
+    def end_step(self) -> None:
+        for _ in self._shares:
+            raise AssertionError("every rank has one share of each step")
+        if self._replica.loop.position.should_stop:
+            raise SystemExit(0)
+
+    def _leave_step(self) -> None:
+        """Give up a step that the script has begun last, such as by a forward pass for a log."""
+        self._shares.close()
+
+
+class AveragedTraining(ReplicaTraining):
+    """Averages the gradients in the backward pass. The script's optimisers step as under DDP."""
+
+    def __init__(
+        self,
+        model: WrappedModels,
+        optimizers: Sequence[Optimizer],
+        arguments: MethodArguments,
+        group: dist.ProcessGroup | None,
+        records: ScriptRecords,
+        first_step: int,
+    ) -> None:
+        stand_in = _make_stand_in(model, optimizers)
+        super().__init__(model, optimizers, [stand_in], arguments, group, records, first_step)
+
+    def step(self, optimizer: Optimizer, size: StepSize) -> bool:
+        if bool(getattr(optimizer, "found_inf", False)):
+            return self.skip_step(optimizer, size)
+        self._stepped[0].param_groups[0]["lr"] = optimizer.param_groups[0].get("lr")
+        return self._step_replica(0, size)
+
+    def skip_step(self, optimizer: Optimizer, size: StepSize) -> bool:
+        return self._step_replica(0, size, found_inf=True)
+
+    def close(self) -> None:
+        self._leave_step()
+        if self._replica.can_communicate:
+            self._replica.stepper.discard_messages()
+        self._replica.close(communicates=False)  # which leaves each rank's buffers as they are
+
+
+def _make_stand_in(model: WrappedModels, optimizers: Sequence[Optimizer]) -> Optimizer:
+    """Return an optimiser that does nothing. Its class shows a compressor what the script's is."""
+    parameters = [p for p in model.parameters() if p.requires_grad]
+    stand_in: Optimizer
+    if all(type(optimizer) is SGD for optimizer in optimizers):
+        stand_in = SGD(parameters)
+    else:
+        stand_in = type(type(optimizers[0]).__name__, (SGD,), {})(parameters)
+    vars(stand_in)["step"] = lambda: None
+    return stand_in
+
+
+class SteppedTraining(ReplicaTraining):
+    """Lets a method such as AsGrad or MoTEF take the steps of the script's optimisers."""
+
+    has_own_buffers = True
+
+    def __init__(
+        self,
+        model: WrappedModels,
+        optimizers: Sequence[Optimizer],
+        arguments: MethodArguments,
+        group: dist.ProcessGroup | None,
+        records: ScriptRecords,
+        first_step: int,
+    ) -> None:
+        super().__init__(model, optimizers, optimizers, arguments, group, records, first_step)
+        self.has_own_models = not self._replica.setup.holds_one_model
+        self._scales = ExitStack()
+        if (steps := self._replica.stepper.changed_steps) is not None:
+            for optimizer in optimizers:
+                scale = MomentScale(optimizer, steps, self._read_momenta)
+                self._scales.enter_context(closing(scale))
+
+    def _read_momenta(self) -> Mapping[Tensor, Tensor]:
+        stepper = self._replica.stepper
+        carried = stepper.read_carried()[CARRIED] if isinstance(stepper, GossipStepper) else {}
+        return dict(self._replica.parameters.pair_with(carried["m"])) if "m" in carried else {}
+
+    def step(self, optimizer: Optimizer, size: StepSize) -> bool:
+        with _taking_scaler_attributes(optimizer) as of_scaler:
+            return self._step_replica(self.optimizers.index(optimizer), size, **of_scaler)
+
+    def skip_step(self, optimizer: Optimizer, size: StepSize) -> bool:
+        return self._step_replica(self.optimizers.index(optimizer), size, found_inf=True)
+
+    def adopt_mean(self) -> None:
+        with unobserved():
+            self._replica.adopt_mean()
+
+    def close(self) -> None:
+        self._leave_step()
+        self._scales.close()
+        with torch.no_grad(), unobserved():
+            self._replica.close()
+
+
+@contextmanager
+def _taking_scaler_attributes(optimizer: Optimizer) -> Iterator[dict[str, object]]:
+    """Hide GradScaler's attributes from a fused optimiser, since the method unscales for it."""
+    taken = {
+        name: vars(optimizer).pop(name) for name in SCALER_ATTRIBUTES if name in vars(optimizer)
+    }
+    try:
+        yield taken
+    finally:
+        vars(optimizer).update(taken)
+
+
+def find_optimizer_obstacle(optimizers: Sequence[Optimizer], model: WrappedModels) -> str:
+    """Return why a method cannot take the steps of a model's optimisers; "" if it can."""
+    if not optimizers:
+        return "no torch optimiser has the parameters of the script's DistributedDataParallel"
+    known = set(map(id, model.parameters()))
+    for optimizer in optimizers:
+        name, groups = type(optimizer).__name__, optimizer.param_groups
+        closure = inspect.signature(optimizer.step).parameters.get("closure")
+        if isinstance(optimizer, LBFGS) or (closure and closure.default is closure.empty):
+            return f"the script's {name} computes several gradients in one step"
+        if any(isinstance(value, dist.ProcessGroup) for value in vars(optimizer).values()):
+            return f"the script's {name} communicates itself"
+        if any(id(p) not in known for group in groups for p in group["params"]):
+            return f"the script's {name} also has parameters outside DistributedDataParallel"
+    return ""

@@ -1,0 +1,416 @@
+"""Follows an unchanged script through its batches and steps.
+
+A *batch* runs from a forward pass through DDP with gradients to the end of the next backward pass.
+So several forward passes before one backward pass are one batch, also through several wrappers. A
+*step* runs from its first batch until the model's optimisers have stepped.
+"""
+
+import atexit
+import os
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from enum import Enum, auto
+from typing import Any, TypeVar
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+from torch.nn.parallel import DistributedDataParallel
+from torch.optim import Optimizer
+
+from offbeat.core import clock
+from offbeat.core.errors import ConfigError
+from offbeat.core.logs import log
+from offbeat.runtime.distributed.comm.collectives import reading_calls, unobserved
+from offbeat.runtime.distributed.model.optimizer_set import has_gradient
+from offbeat.runtime.distributed.reporting.first_step import StepSize, announce
+from offbeat.runtime.distributed.torch_internals import call_after_backward, list_tensors
+from offbeat.runtime.distributed.unchanged import resizing
+from offbeat.runtime.distributed.unchanged.epochs import EpochEnds
+from offbeat.runtime.distributed.unchanged.loaders import LoaderWatch
+from offbeat.runtime.distributed.unchanged.takeover import NO_WRAPPER, Takeover
+from offbeat.runtime.distributed.unchanged.training import Training
+from offbeat.runtime.emulation.batches import BatchPacer
+
+T = TypeVar("T")
+
+
+class Phase(Enum):
+    """Where the script is in its loop."""
+
+    BETWEEN_STEPS = auto()
+    IN_BATCH = auto()
+    AFTER_BACKWARD = auto()  # further batches may follow, or the optimiser's step
+    BETWEEN_OPTIMIZERS = auto()  # one has stepped, and another has yet to
+
+
+def _gather(value: T) -> list[T]:
+    values: list[Any] = [None] * dist.get_world_size()
+    with unobserved():
+        dist.all_gather_object(values, value)
+    return values
+
+
+class UnchangedScript:
+    """Receives the script's forward passes, backward passes and steps, and drives its training."""
+
+    def __init__(self, takeover: Takeover) -> None:
+        self.takeover = takeover
+        growth = takeover.choice.max_growth
+        self.loaders = LoaderWatch(resizes=growth is not None)
+        self._resizer = None if growth is None else resizing.BatchResizer(growth, _gather)
+        self._epochs = EpochEnds(_gather)
+        self._phase = Phase.BETWEEN_STEPS
+        self._steps = self._step_calls = 0
+        self._batches = 0  # of the current step
+        self._batch_share = 1.0  # the size of the current batch, over the script's own
+        self._began_s = 0.0  # of that batch
+        self._forward_depth = 0
+        self._awaits_backward = False  # after a forward pass that has begun no batch
+        self._trains_in_eval_mode = False
+        self._is_busy = False  # in a backward pass, a step or offbeat's own code
+        self._first_calls = ExitStack()  # reads the collective calls of the first batch
+        self._unequal_call = ""
+        self.has_backward = False
+
+    @property
+    def _training(self) -> Training:
+        assert self.takeover.training is not None
+        return self.takeover.training
+
+    @contextmanager
+    def _being_busy(self, is_busy: bool = True) -> Iterator[None]:
+        """Within the block, backward passes and steps pass through, as the parts of another."""
+        before, self._is_busy = self._is_busy, is_busy
+        try:
+            yield
+        finally:
+            self._is_busy = before
+
+    def add_optimizer(self, optimizer: Optimizer) -> None:
+        """Note a new optimiser, unless offbeat itself has made it to try its steps."""
+        if not self._is_busy:
+            self.takeover.add_optimizer(optimizer)
+
+    # -- Batches -----------------------------------------------------------------------------------
+
+    def before_forward(
+        self,
+        prepare: Callable[..., T],
+        wrapper: DistributedDataParallel,
+        /,
+        *inputs: Any,
+        **named: Any,
+    ) -> T:
+        """Let a wrapper ``prepare`` its forward pass, and begin a batch if that is for training."""
+        with self.takeover.preparing_forward(wrapper), unobserved():
+            prepared = prepare(wrapper, *inputs, **named)
+        self._forward_depth += 1
+        if self._is_busy:
+            return prepared
+        if not torch.is_grad_enabled():
+            self.loaders.note_evaluation()
+        elif self._phase is Phase.IN_BATCH:
+            self._training.model.require_backward_grad_sync |= wrapper.require_backward_grad_sync
+        elif any(p.requires_grad for p in wrapper.parameters()):
+            # A script may evaluate without no_grad(), and on one rank alone.
+            if wrapper.module.training or self._trains_in_eval_mode:
+                first = next(iter(list_tensors((inputs, named))), None)
+                seen_size = len(first) if first is not None and first.ndim else None
+                self._begin_batch(wrapper.require_backward_grad_sync, seen_size)
+            else:
+                self._awaits_backward = True
+        return prepared
+
+    def after_forward(self, finish: Callable[..., T], wrapper: object, output: object) -> T:
+        """Let a wrapper ``finish`` its forward pass."""
+        self._forward_depth = max(self._forward_depth - 1, 0)
+        return finish(wrapper, output)
+
+    def _begin_step(self) -> None:
+        with self._being_busy(), unobserved():
+            if self.takeover.is_outdated:
+                self.takeover.open_training(self._steps)
+            self._training.begin_step()
+            if not self._batches:  # after the training's own handlers, so that it runs before them
+                atexit.register(self.close_unless_failing)
+        self._batches = 0
+
+    def _begin_batch(self, is_averaged: bool, seen_size: int | None = None) -> None:
+        if self._phase is Phase.BETWEEN_STEPS:
+            self._begin_step()
+        self._phase, self._awaits_backward = Phase.IN_BATCH, False
+        self._batches += 1
+        self._training.model.require_backward_grad_sync = is_averaged
+        self._batch_share = self.loaders.use_batch(seen_size)
+        if not self._steps:
+            self._first_calls.enter_context(reading_calls(self._read_call))
+        if (pacer := self._training.pacer) is not None:
+            if isinstance(pacer, BatchPacer):
+                pacer.batch_share = self._batch_share
+            pacer.begin_fetching()
+        self._began_s = clock.read_s()
+        if pacer is not None:
+            pacer.begin_share(1)
+
+    def _read_call(self, name: str, tensors: list[Tensor]) -> None:
+        size = self.loaders.training.batch_size if self.loaders.training else None
+        self._unequal_call = self._unequal_call or resizing.describe_unequal_call(
+            name, tensors, size
+        )
+
+    def run_backward(
+        self,
+        backward: Callable[..., None],
+        tensors: Any,
+        grad_tensors: Any = None,
+        *more: Any,
+        **named: Any,
+    ) -> None:
+        """Run a ``backward`` pass with the weight of its batch, and end that batch."""
+        if not self._is_busy:
+            self.has_backward = True
+            self._begin_late_batch()
+        if self._is_busy or self._phase is Phase.BETWEEN_STEPS:
+            return backward(tensors, grad_tensors, *more, **named)
+        self._first_calls.close()
+        roots = list_tensors(tensors)
+        if self._batch_share != 1 and not resizing.is_divided_by_all_tokens():
+            given = list_tensors(grad_tensors) or map(torch.ones_like, roots)
+            grad_tensors = [self._batch_share * gradient for gradient in given]
+        ends_batch = self._phase is Phase.IN_BATCH
+        with ExitStack() as hooks, self._being_busy():
+            if ends_batch and roots and roots[0].requires_grad:
+                # This callback is the first in the queue, so it comes before any wait for a mean.
+                hooks.enter_context(
+                    roots[0].register_hook(lambda _: call_after_backward(self._end_computation))
+                )
+            backward(tensors, grad_tensors, *more, **named)
+        self._phase, training = Phase.AFTER_BACKWARD, self._training
+        training.end_backward()
+        if ends_batch and not isinstance(training.pacer, BatchPacer | None):
+            training.pacer.end_share()
+        if len(training.model) and not training.optimizers:  # the script updates the weights itself
+            if training.model.require_backward_grad_sync:
+                self._take_step(training.step, _NO_OPTIMIZER)
+        return None
+
+    def _begin_late_batch(self) -> None:
+        """Begin the batch of a backward pass that no forward pass has announced, if it has one."""
+        if self._phase is Phase.IN_BATCH:
+            return
+        self._trains_in_eval_mode |= self._awaits_backward
+        # Under Lightning's manual optimisation, one forward pass has several backward passes.
+        is_of_model = self._awaits_backward or self._forward_depth > 0
+        is_sharded = self.takeover.is_ddp and not self.takeover.has_wrappers
+        if is_of_model or (is_sharded and dist.is_initialized()):
+            self._begin_batch(is_averaged=True)
+
+    def _end_computation(self) -> None:
+        pacer, current = self._training.pacer, self.loaders.training
+        if isinstance(pacer, BatchPacer):
+            pacer.finish_batch()
+        if self._resizer is None or current is None:
+            return
+        if not clock.is_emulated():
+            if torch.cuda.is_initialized():
+                torch.cuda.current_stream().synchronize()
+            self._began_s -= current.fetch_s
+        self._resizer.add_time(clock.read_s() - self._began_s, self._batch_share)
+
+    # -- Steps -------------------------------------------------------------------------------------
+
+    def run_step(
+        self, step: Callable[..., Any], optimizer: Optimizer, /, *given: Any, **named: Any
+    ) -> Any:
+        """Take an optimiser's ``step`` as the method does, if that optimiser is the model's."""
+        takeover = self.takeover
+        if self._is_busy or (takeover.has_wrappers and not takeover.is_of_model(optimizer)):
+            return step(optimizer, *given, **named)
+        closure = given[0] if given else named.get("closure")
+        if not takeover.has_wrappers and (closure is not None or has_gradient(optimizer)):
+            self._check_not_alone()
+        if not takeover.takes_steps or not takeover.has_wrappers:
+            return self._step_itself(step, optimizer, given, named)
+        if len(given) > 1 or named.keys() - {"closure"}:
+            raise ConfigError(
+                f"{takeover.name} cannot take over, because the script passes arguments to "
+                "optimizer.step(). Use allreduce."
+            )
+        with torch.enable_grad():
+            loss = None if closure is None else closure()
+        if self._phase is Phase.BETWEEN_STEPS:
+            if not has_gradient(optimizer):  # as torch.distributed.checkpoint creates the state
+                with self._being_busy():
+                    step(optimizer)
+                return loss
+            self._begin_batch(is_averaged=False)
+        if optimizer not in self._training.optimizers:
+            raise ConfigError(
+                f"{takeover.name} cannot take over, because two of the script's optimisers have "
+                "the same parameters, or one is created within a step. Use allreduce."
+            )
+        self._take_step(self._training.step, optimizer)
+        return loss
+
+    def _check_not_alone(self) -> None:
+        if dist.is_initialized():
+            if dist.get_world_size() > 1 or self.takeover.launch is not None:
+                self.takeover.refuse(NO_WRAPPER)
+        elif int(os.environ.get("WORLD_SIZE", 1)) > 1:
+            raise ConfigError(
+                "the script takes an optimiser step without a process group, so every rank would "
+                "train alone. Pass it the arguments that it needs under torchrun."
+            )
+
+    def _step_itself(
+        self, step: Callable[..., Any], optimizer: Optimizer, given: Any, named: dict[str, Any]
+    ) -> Any:
+        """Let the script's optimiser step on the mean, and count that."""
+        closure = given[0] if given else named.get("closure")
+        if not callable(closure):
+            self._count_step(optimizer)
+            with self._being_busy():
+                return step(optimizer, *given, **named)
+
+        def run_closure() -> Any:
+            with self._being_busy(False):
+                return closure()
+
+        others = {name: value for name, value in named.items() if name != "closure"}
+        with self._being_busy():
+            loss = step(optimizer, *given[1:], closure=run_closure, **others)
+        self._count_step(optimizer)
+        return loss
+
+    def _count_step(self, optimizer: Optimizer) -> None:
+        if self._phase is Phase.AFTER_BACKWARD:  # else it shares another optimiser's mean
+            self._take_step(self._training.step, optimizer)
+
+    def skip_step(self, optimizer: Optimizer, only_optimizer: bool = False) -> None:
+        """Count a step whose gradient this rank drops, since the other ranks may take theirs."""
+        if self._is_busy or self._phase in (Phase.BETWEEN_STEPS, Phase.IN_BATCH):
+            return
+        takeover, training = self.takeover, self._training
+        if only_optimizer and not (takeover.takes_steps and len(training.optimizers) == 1):
+            return
+        own = optimizer.param_groups[0]["params"][0]  # a library may have wrapped the optimiser
+        for known in training.optimizers:
+            if any(p is own for group in known.param_groups for p in group["params"]):
+                self._take_step(training.skip_step, known)
+
+    def run_scaler_step(
+        self,
+        step: Callable[..., T],
+        scaler: object,
+        optimizer: Optimizer,
+        /,
+        *given: Any,
+        **named: Any,
+    ) -> T:
+        """Let a ``GradScaler`` step an optimiser, and count the step if it is skipped."""
+        calls = self._step_calls
+        result = step(scaler, optimizer, *given, **named)
+        if self._step_calls == calls:
+            self.skip_step(optimizer)
+        return result
+
+    def _take_step(self, step: Callable[[Optimizer, StepSize], bool], optimizer: Optimizer) -> None:
+        self._step_calls += 1
+        self._first_calls.close()
+        current = self.loaders.training
+        size = StepSize(self._batches, None if current is None else current.batch_size)
+        with self._being_busy(), unobserved():
+            self._phase = Phase.BETWEEN_OPTIMIZERS
+            if step(optimizer, size):
+                self._phase = Phase.BETWEEN_STEPS
+                self._end_step()
+
+    def _end_step(self) -> None:
+        training, records, epochs = self._training, self.takeover.records, self._epochs
+        training.model.require_backward_grad_sync = False
+        self._steps += 1
+        records.has_own_model = training.has_own_models
+        training.end_step()
+        is_timed = self.takeover.launch is not None and self.takeover.launch.timing is not None
+        takes_means = training.has_own_buffers and not is_timed
+        is_new = False
+        if takes_means or self._resizer is not None:
+            is_new = epochs.follow_step(self.loaders.training)
+        if self._steps == 1:
+            self._report_takeover()
+        if self._resizer is not None:
+            self._resize_batches(self._resizer, is_new)
+        has_any_own = training.has_own_models or any(True for _ in training.model.buffers())
+        if epochs.take_end() and takes_means and has_any_own:
+            training.adopt_mean()
+            records.has_own_model = False
+
+    def _resize_batches(self, resizer: resizing.BatchResizer, is_new: bool) -> None:
+        current, obstacle = self._epochs.agreed, self._epochs.obstacle
+        if is_new or obstacle:
+            assert current is not None or obstacle
+            size = len(current.loader.dataset) if current and current.length else 0  # type: ignore[arg-type]
+            found = _gather((self._find_resize_obstacle(), size))
+            obstacle = next((problem for problem, _ in found if problem), obstacle)
+            if not obstacle and len({size for _, size in found}) > 1:
+                obstacle = "the script's ranks have different data sets"
+        if obstacle:
+            raise ConfigError(
+                f"balance: the batches cannot be resized, because {obstacle}. Leave balance out, "
+                "or port the script to offbeat.DistributedOptimizer, which divides micro-batches."
+            )
+        assert current is not None
+        resizer.follow_step(current, is_new, self._batches)
+
+    def _find_resize_obstacle(self) -> str:
+        model = self._training.model
+        return self._unequal_call or resizing.find_resize_obstacle(self.loaders.training, model)
+
+    def _report_takeover(self) -> None:
+        takeover, training = self.takeover, self._training
+        takeover.records.details["resize_obstacle"] = self._find_resize_obstacle()
+        if dist.get_rank():
+            return
+        names = [type(getattr(one, "module", one)).__name__ for one in training.model]
+        count = sum(p.numel() for p in training.model.parameters() if p.requires_grad)
+        models = f"{' and '.join(names)} ({count:,} parameters)"
+        optimizers = " and ".join(type(one).__name__ for one in training.optimizers)
+        if takeover.is_ddp:
+            lines = ["ddp is PyTorch's own, so nothing is taken over."]
+        elif not takeover.takes_steps:
+            lines = [f"{takeover.name} has taken over the gradients of {models}."]
+        else:
+            lines = [f"{takeover.name} has taken over {models} and the steps of {optimizers}."]
+        current = self._epochs.agreed
+        if training.has_own_models and current is not None and current.length:
+            lines.append(f"The ranks take their mean after each epoch's {current.length} batches.")
+        elif training.has_own_models:
+            reason = self._epochs.obstacle or "its loader has no length"
+            lines.append(f"The script evaluates and saves rank 0's own model, because {reason}.")
+        if self._resizer is not None:
+            lines.append("Batches may be resized, which assumes that the loss is a mean over them.")
+        announce(f"offbeat: {' '.join(lines)}")
+
+    # -- The end -----------------------------------------------------------------------------------
+
+    def close_unless_failing(self) -> None:
+        """End the training on all ranks. A rank that fails must not wait for the others."""
+        takeover, records = self.takeover, self.takeover.records
+        error = sys.exception() or getattr(sys, "last_value", None)
+        has_failed = error is not None and not (isinstance(error, SystemExit) and not error.code)
+        if takeover.training is None or has_failed or not dist.is_initialized():
+            return
+        if records.has_own_model and self._epochs.agreed is not None and not dist.get_rank():
+            log.warning(
+                "offbeat: the script has ended within an epoch, so what it has evaluated or saved "
+                "since the last epoch is rank 0's own model, and not the ranks' mean."
+            )
+        records.note_last_model()
+        self._phase = Phase.BETWEEN_STEPS
+        with self._being_busy():
+            takeover.close()
+
+
+_NO_OPTIMIZER = Optimizer([torch.empty(0, device="cpu")], {})
