@@ -9,6 +9,7 @@ from torch.distributed import device_mesh, distributed_c10d
 from torch.distributed.fsdp import FullyShardedDataParallel
 from torch.nn.parallel import DistributedDataParallel
 
+from offbeat.runtime.distributed.comm.groups import wait_for_gloo_threads
 from offbeat.runtime.launch.devices import batch_norm
 from offbeat.runtime.launch.devices.callers import answer_script
 from offbeat.runtime.launch.devices.mapping import DeviceMapping
@@ -38,6 +39,7 @@ def _map_groups(mapping: DeviceMapping) -> None:
 
     for module in MODULES:
         _default_to_gloo(module, mapping)
+        _wait_before_destroying(module)
         convert_argument(module, "new_group", "backend", 2, mapping.map_backend)
         convert_argument(module, "barrier", "device_ids", 2, drop)
         for name in ("init_process_group", "new_group"):
@@ -54,6 +56,21 @@ def _default_to_gloo(module: Any, mapping: DeviceMapping) -> None:
         initialize(mapping.map_backend(backend) or "gloo", *args, **kwargs)
 
     module.init_process_group = initialize_gloo
+
+
+def _wait_before_destroying(module: Any) -> None:
+    """Let gloo's threads release their last tensors in ``destroy_process_group``.
+
+    They need the GIL for that. If the script frees its DDP next, that holds the GIL and joins them.
+    """
+    destroy = module.destroy_process_group
+
+    @functools.wraps(destroy)
+    def destroy_when_idle(*args: Any, **kwargs: Any) -> None:
+        wait_for_gloo_threads()
+        destroy(*args, **kwargs)
+
+    module.destroy_process_group = destroy_when_idle
 
 
 def _map_wrappers(mapping: DeviceMapping) -> None:
@@ -86,25 +103,30 @@ def emulate_averages(module: Any) -> None:
         return all_reduce(tensor, op, group, async_op)
 
     def reduce_any(
-        tensor: torch.Tensor, dst: Any = None, op: Any = total, group: Any = None, **options: Any
+        tensor: torch.Tensor,
+        dst: Any = None,
+        op: Any = total,
+        group: Any = None,
+        async_op: bool = False,
+        **options: Any,
     ) -> Any:
         if op == average:
             share = tensor.detach() / dist.get_world_size(group)
             tensor = tensor.detach().copy_(share) if dist.get_rank() == dst else share
             op = total
-        return reduce(tensor, dst, op, group, **options)
+        return reduce(tensor, dst, op, group, async_op, **options)
 
     def reduce_scatter_any(
         output: torch.Tensor,
         input: torch.Tensor,
         op: Any = total,
         group: Any = None,
-        **options: Any,
+        async_op: bool = False,
     ) -> Any:
         if op == average:
             input = input / dist.get_world_size(group)
             op = total
-        return reduce_scatter_tensor(output, input, op, group, **options)
+        return reduce_scatter_tensor(output, input, op, group, async_op)
 
     module.all_reduce, module.reduce = all_reduce_any, reduce_any
     module.reduce_scatter_tensor = reduce_scatter_any
