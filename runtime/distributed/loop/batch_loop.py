@@ -167,7 +167,7 @@ class BatchLoop:
             return shares
         return self._setup.parameters.adapters.iterate_unmerged(shares)
 
-    def iterate_own_step(self) -> Iterator[Any]:
+    def iterate_own_step(self) -> Generator[Any, None, None]:
         """Yield once, for a step whose batches the script draws and paces itself."""
         self._is_run_by_trainer = True
         return self._iterate_shares(self.position.function_loader.use(tuple), None, True)

@@ -1,10 +1,21 @@
 """Finds the step that uses an epoch's last batch, so that all ranks can take their mean there."""
 
-from collections.abc import Callable
+from typing import Any, TypeVar
 
+import torch.distributed as dist
+
+from offbeat.runtime.distributed.comm.collectives import unobserved
 from offbeat.runtime.distributed.unchanged.loaders import LoaderPass
 
-Gather = Callable[[object], list[object]]
+T = TypeVar("T")
+
+
+def gather_from_all(value: T) -> list[T]:
+    """Return every rank's ``value``, over the script's own process group."""
+    values: list[Any] = [None] * dist.get_world_size()
+    with unobserved():
+        dist.all_gather_object(values, value)
+    return values
 
 
 class EpochEnds:
@@ -19,34 +30,28 @@ class EpochEnds:
         obstacle: Why the ends of the epochs are not known; "" while they are.
     """
 
-    def __init__(self, gather: Gather) -> None:
-        self._gather = gather
+    def __init__(self) -> None:
         self.agreed: LoaderPass | None = None
         self.obstacle = ""
         self._has_ended = True
 
     def follow_step(self, current: LoaderPass | None) -> bool:
-        """Note that a step on that pass has ended, and return whether the pass is new."""
-        agreed = self.agreed
-        is_repeated = (
-            agreed and current and current is not agreed and current.loader is agreed.loader
-        )
-        if self.obstacle or not (self._has_ended or is_repeated):
+        """Note the end of a step on that pass, and return whether the ranks have compared it."""
+        if self.obstacle or (current is self.agreed and current is not None):
             return False
-        if agreed is not None and current is agreed:  # a further step on its last batch
+        is_repeated = current and self.agreed and current.loader is self.agreed.loader
+        if not (self._has_ended or is_repeated):
             return False
-        places = self._gather(current and (current.length, current.used))
-        self.agreed, self._has_ended = None, False
+        places = gather_from_all(current and (current.length, current.used))
         if None in places:
-            self.obstacle = "its batches do not come from a DataLoader"
+            self.obstacle = "the script's batches do not come from a DataLoader"
         elif len(set(places)) > 1:
-            self.obstacle = "its ranks' loaders have different lengths"
-        else:
-            self.agreed = current
-        return not self.obstacle
+            self.obstacle = "the ranks' loaders have different lengths"
+        self.agreed, self._has_ended = None if self.obstacle else current, False
+        return True
 
     def take_end(self) -> bool:
-        """Return True once after the step that has used the agreed pass's last batch."""
+        """Return True once, after the step that has used the agreed pass's last batch."""
         if self.agreed is None or self._has_ended:
             return False
         self._has_ended = self.agreed.used == self.agreed.length

@@ -11,13 +11,20 @@ import weakref
 from collections import deque
 from collections.abc import Callable, Iterator
 from itertools import islice
-from typing import Any
+from typing import Any, NamedTuple
 
 from torch.utils.data import DataLoader
 
 from offbeat.runtime.distributed.data.feeds import find_length
 
 Indices = list[Any]
+
+
+class BatchSize(NamedTuple):
+    """The ``samples`` of a batch, and those that the script's sampler has ``given`` it."""
+
+    samples: int
+    given: int
 
 
 class IndexQueue:
@@ -27,7 +34,7 @@ class IndexQueue:
         lock: Hold it while planning, since a prefetching thread may draw meanwhile.
         position: The number of batches that the loader has drawn.
         planned: The batches that take the place of the sampler's, by position.
-        sizes: The size of each batch that is drawn but not used, and the sampler's own size of it.
+        sizes: Those of the batches that are drawn but not used.
     """
 
     def __init__(self, batches: Iterator[Indices]) -> None:
@@ -36,7 +43,7 @@ class IndexQueue:
         self.lock = threading.RLock()
         self.position = 0
         self.planned: dict[int, Indices] = {}
-        self.sizes: deque[tuple[int, int]] = deque()
+        self.sizes: deque[BatchSize] = deque()
 
     def __iter__(self) -> "IndexQueue":
         return self
@@ -46,7 +53,7 @@ class IndexQueue:
             own = self._ahead.popleft() if self._ahead else next(self._batches)
             batch = self.planned.pop(self.position, own)
             self.position += 1
-            self.sizes.append((len(batch), len(own)))
+            self.sizes.append(BatchSize(len(batch), len(own)))
             return batch
 
     def peek(self, count: int) -> list[Indices]:
@@ -62,65 +69,63 @@ class LoaderPass:
         length: Its number of batches, if that is known.
         fetched: How many of them the loader has returned.
         used: How many of them the script has trained on.
-        indices: Its batches of indices, if they may be resized.
+        indices: Its batches of indices, unless they have no size or belong to a saved state.
         fetch_s: The time that the last fetch has taken.
-        is_torchs: Whether its iterator is DataLoader's own, and not one with a state to save.
+        size: That of the last batch that was used, if it has ``indices``.
     """
 
-    def __init__(self, loader: DataLoader[Any], iterator: object) -> None:
+    def __init__(self, loader: DataLoader[Any]) -> None:
         self.loader = loader
         self.length = find_length(loader)
         self.fetched = self.used = 0
         self.indices: IndexQueue | None = None
         self.fetch_s = 0.0
-        self._size = 1, 1  # of the last batch that was used, as in ``IndexQueue.sizes``
-        self.is_torchs = type(iterator).__module__ == DataLoader.__module__
+        self.size: BatchSize | None = None
+        self._last_sizes: deque[BatchSize] = deque(maxlen=2)
 
     @property
     def batch_size(self) -> int | None:
         """The size of the script's own batches, if the loader shows it."""
         return self.loader.batch_size or getattr(self.loader.batch_sampler, "batch_size", None)
 
-    def use_batch(self, seen_size: int | None) -> float:
-        """Count a batch, and return its size as a multiple of the size that the script has set.
+    def use_batch(self, seen_size: int | None) -> None:
+        """Count a batch on which the model's first input has the length ``seen_size``.
 
-        ``seen_size`` is the length of the model's first input. It shows if the script has skipped
-        a batch, or takes a second backward pass on one.
+        That length shows the right size even if the script has skipped a batch, or takes two
+        backward passes on one.
         """
         is_new = self.used < self.fetched
         self.used += is_new
         if self.indices is None:
-            return 1.0
-        sizes, waiting = self.indices.sizes, self.fetched - self.used
+            return
         if is_new:
-            self._size = sizes.popleft()
-        if seen_size != self._size[0]:
-            later = (pair for pair in islice(sizes, waiting) if pair[0] == seen_size)
-            size, own = next(later, self._size)
-            return size / own
-        return self._size[0] / self._size[1]
+            self._last_sizes.appendleft(self.indices.sizes.popleft())
+        near = [*self._last_sizes, *islice(list(self.indices.sizes), self.fetched - self.used)]
+        self.size = next((size for size in near if size.samples == seen_size), near[0])
 
 
 class LoaderWatch:
-    """Follows the passes over all loaders. With ``resizes``, their batches can be replaced.
+    """Follows the passes over all loaders.
 
     Attributes:
         training: The pass from which the last training batch has come.
+        on_pass: Is called with each new pass that has ``indices``, before it draws any.
     """
 
-    def __init__(self, resizes: bool) -> None:
-        self._resizes = resizes
+    def __init__(self) -> None:
         self._passes: weakref.WeakKeyDictionary[object, LoaderPass] = weakref.WeakKeyDictionary()
         self._latest: LoaderPass | None = None  # that has returned a batch
         self.training: LoaderPass | None = None
+        self.on_pass: Callable[[LoaderPass], None] = lambda new: None
 
     def begin_pass(
         self, iterator: object, loader: DataLoader[Any], batches: Iterator[Any]
     ) -> Iterator[Any]:
         """Note a new pass, and return the batches of indices that it is to load."""
-        self._passes[iterator] = new = LoaderPass(loader, iterator)
-        if self._resizes and new.is_torchs and loader.batch_sampler is not None:
+        self._passes[iterator] = new = LoaderPass(loader)
+        if new.batch_size and type(iterator).__module__ == DataLoader.__module__:
             new.indices = batches = IndexQueue(batches)
+            self.on_pass(new)
         return batches
 
     def fetch_batch(self, fetch: Callable[[object], Any], iterator: object) -> Any:
@@ -134,25 +139,32 @@ class LoaderWatch:
         return batch
 
     def note_evaluation(self) -> None:
-        """Note that the latest batch is for an evaluation, unless its pass is known to train."""
-        if self._latest is not self.training and self._latest is not None:
-            if self.training is None or self._latest.loader is not self.training.loader:
-                self._latest = None
+        """Note that the latest batch is for an evaluation, unless its loader is known to train."""
+        latest, training = self._latest, self.training
+        if latest is not None and (training is None or latest.loader is not training.loader):
+            self._latest = None
 
-    def use_batch(self, seen_size: int | None) -> float:
+    def use_batch(self, seen_size: int | None) -> None:
         """Count a training batch. See ``LoaderPass.use_batch``."""
-        current, latest = self.training, self._latest
-        if latest is not None and latest is not current and latest.used < latest.fetched:
-            if current is None or not self._has_next_batch(current):
-                self.training = current = latest
-        return 1.0 if current is None else current.use_batch(seen_size)
+        latest = self._latest
+        if latest is not None and latest.used < latest.fetched and not self._has_next_batch(latest):
+            self.training = latest
+        if self.training is not None:
+            self.training.use_batch(seen_size)
 
-    def _has_next_batch(self, current: LoaderPass) -> bool:
-        """Return whether a pass has been read ahead, and the script has not left it since."""
-        if current.used == current.fetched:
+    def _has_next_batch(self, latest: LoaderPass) -> bool:
+        """Return whether the training's pass is read ahead, and the script has not left it."""
+        current = self.training
+        if current is None or current.used == current.fetched:
             return False
         if current.fetched != current.length:
             return current in self._passes.values()
-        # If the script has skipped batches, as a resumed one may, they are never used.
-        assert self._latest is not None
-        return self._latest.loader is not current.loader or current.used + 1 == current.length
+        # Batches that the script has skipped, as a resumed one may, are never used.
+        return latest.loader is not current.loader or current.used + 1 == current.length
+
+    @property
+    def has_parallel_pass(self) -> bool:
+        """Whether the script draws from another loader together with the training's."""
+        current = self.training
+        others = (one for one in self._passes.values() if one is not current)
+        return current is not None and any(one.fetched == current.fetched for one in others)

@@ -26,9 +26,15 @@ from offbeat.runtime.distributed.comm.collectives import reading_calls, unobserv
 from offbeat.runtime.distributed.model.optimizer_set import has_gradient
 from offbeat.runtime.distributed.reporting.first_step import StepSize, announce
 from offbeat.runtime.distributed.torch_internals import call_after_backward, list_tensors
-from offbeat.runtime.distributed.unchanged import resizing
 from offbeat.runtime.distributed.unchanged.epochs import EpochEnds
 from offbeat.runtime.distributed.unchanged.loaders import LoaderWatch
+from offbeat.runtime.distributed.unchanged.resize_checks import (
+    describe_unequal_call,
+    find_resize_obstacle,
+    is_divided_by_all_tokens,
+    is_partition,
+)
+from offbeat.runtime.distributed.unchanged.resizing import BatchResizer
 from offbeat.runtime.distributed.unchanged.takeover import NO_WRAPPER, Takeover
 from offbeat.runtime.distributed.unchanged.training import Training
 from offbeat.runtime.emulation.batches import BatchPacer
@@ -45,26 +51,21 @@ class Phase(Enum):
     BETWEEN_OPTIMIZERS = auto()  # one has stepped, and another has yet to
 
 
-def _gather(value: T) -> list[T]:
-    values: list[Any] = [None] * dist.get_world_size()
-    with unobserved():
-        dist.all_gather_object(values, value)
-    return values
-
-
 class UnchangedScript:
     """Receives the script's forward passes, backward passes and steps, and drives its training."""
 
     def __init__(self, takeover: Takeover) -> None:
         self.takeover = takeover
         growth = takeover.choice.max_growth
-        self.loaders = LoaderWatch(resizes=growth is not None)
-        self._resizer = None if growth is None else resizing.BatchResizer(growth, _gather)
-        self._epochs = EpochEnds(_gather)
+        self.loaders = LoaderWatch()
+        self._resizer = None if growth is None else BatchResizer(growth)
+        if self._resizer is not None:
+            self.loaders.on_pass = self._resizer.begin_pass
+        self._epochs = EpochEnds()
         self._phase = Phase.BETWEEN_STEPS
         self._steps = self._step_calls = 0
         self._batches = 0  # of the current step
-        self._batch_share = 1.0  # the size of the current batch, over the script's own
+        self._weight = 1.0  # of the current batch: its size, over the one that the script gave it
         self._began_s = 0.0  # of that batch
         self._forward_depth = 0
         self._awaits_backward = False  # after a forward pass that has begun no batch
@@ -143,12 +144,16 @@ class UnchangedScript:
         self._phase, self._awaits_backward = Phase.IN_BATCH, False
         self._batches += 1
         self._training.model.require_backward_grad_sync = is_averaged
-        self._batch_share = self.loaders.use_batch(seen_size)
+        self.loaders.use_batch(seen_size)
+        current, size_share, self._weight = self.loaders.training, 1.0, 1.0
+        if current is not None and current.size is not None:
+            self._weight = current.size.samples / current.size.given
+            size_share = current.size.samples / (current.batch_size or 1)
         if not self._steps:
             self._first_calls.enter_context(reading_calls(self._read_call))
         if (pacer := self._training.pacer) is not None:
             if isinstance(pacer, BatchPacer):
-                pacer.batch_share = self._batch_share
+                pacer.batch_share = size_share
             pacer.begin_fetching()
         self._began_s = clock.read_s()
         if pacer is not None:
@@ -156,9 +161,7 @@ class UnchangedScript:
 
     def _read_call(self, name: str, tensors: list[Tensor]) -> None:
         size = self.loaders.training.batch_size if self.loaders.training else None
-        self._unequal_call = self._unequal_call or resizing.describe_unequal_call(
-            name, tensors, size
-        )
+        self._unequal_call = self._unequal_call or describe_unequal_call(name, tensors, size)
 
     def run_backward(
         self,
@@ -176,9 +179,9 @@ class UnchangedScript:
             return backward(tensors, grad_tensors, *more, **named)
         self._first_calls.close()
         roots = list_tensors(tensors)
-        if self._batch_share != 1 and not resizing.is_divided_by_all_tokens():
+        if self._weight != 1 and not is_divided_by_all_tokens():
             given = list_tensors(grad_tensors) or map(torch.ones_like, roots)
-            grad_tensors = [self._batch_share * gradient for gradient in given]
+            grad_tensors = [self._weight * gradient for gradient in given]
         ends_batch = self._phase is Phase.IN_BATCH
         with ExitStack() as hooks, self._being_busy():
             if ends_batch and roots and roots[0].requires_grad:
@@ -191,9 +194,9 @@ class UnchangedScript:
         training.end_backward()
         if ends_batch and not isinstance(training.pacer, BatchPacer | None):
             training.pacer.end_share()
-        if len(training.model) and not training.optimizers:  # the script updates the weights itself
-            if training.model.require_backward_grad_sync:
-                self._take_step(training.step, _NO_OPTIMIZER)
+        updates_by_hand = len(training.model) and not training.optimizers
+        if updates_by_hand and training.model.require_backward_grad_sync:
+            self._take_step(training.step, _NO_OPTIMIZER)
         return None
 
     def _begin_late_batch(self) -> None:
@@ -211,13 +214,13 @@ class UnchangedScript:
         pacer, current = self._training.pacer, self.loaders.training
         if isinstance(pacer, BatchPacer):
             pacer.finish_batch()
-        if self._resizer is None or current is None:
+        if self._resizer is None or current is None or current.size is None:
             return
         if not clock.is_emulated():
             if torch.cuda.is_initialized():
                 torch.cuda.current_stream().synchronize()
             self._began_s -= current.fetch_s
-        self._resizer.add_time(clock.read_s() - self._began_s, self._batch_share)
+        self._resizer.add_time(clock.read_s() - self._began_s, current.size.samples)
 
     # -- Steps -------------------------------------------------------------------------------------
 
@@ -335,42 +338,26 @@ class UnchangedScript:
         training.end_step()
         is_timed = self.takeover.launch is not None and self.takeover.launch.timing is not None
         takes_means = training.has_own_buffers and not is_timed
-        is_new = False
         if takes_means or self._resizer is not None:
-            is_new = epochs.follow_step(self.loaders.training)
+            is_new_pass = epochs.follow_step(self.loaders.training)
+            if self._resizer is not None and is_new_pass:
+                self._resizer.check_pass(epochs, self._find_resize_obstacle(), training.model)
         if self._steps == 1:
             self._report_takeover()
         if self._resizer is not None:
-            self._resize_batches(self._resizer, is_new)
-        has_any_own = training.has_own_models or any(True for _ in training.model.buffers())
-        if epochs.take_end() and takes_means and has_any_own:
+            self._resizer.follow_step(self._batches)
+        may_differ = training.has_own_models or any(True for _ in training.model.buffers())
+        if epochs.take_end() and takes_means and may_differ:
             training.adopt_mean()
             records.has_own_model = False
 
-    def _resize_batches(self, resizer: resizing.BatchResizer, is_new: bool) -> None:
-        current, obstacle = self._epochs.agreed, self._epochs.obstacle
-        if is_new or obstacle:
-            assert current is not None or obstacle
-            size = len(current.loader.dataset) if current and current.length else 0  # type: ignore[arg-type]
-            found = _gather((self._find_resize_obstacle(), size))
-            obstacle = next((problem for problem, _ in found if problem), obstacle)
-            if not obstacle and len({size for _, size in found}) > 1:
-                obstacle = "the script's ranks have different data sets"
-        if obstacle:
-            raise ConfigError(
-                f"balance: the batches cannot be resized, because {obstacle}. Leave balance out, "
-                "or port the script to offbeat.DistributedOptimizer, which divides micro-batches."
-            )
-        assert current is not None
-        resizer.follow_step(current, is_new, self._batches)
-
     def _find_resize_obstacle(self) -> str:
-        model = self._training.model
-        return self._unequal_call or resizing.find_resize_obstacle(self.loaders.training, model)
+        return self._unequal_call or find_resize_obstacle(self.loaders, self._training.model)
 
     def _report_takeover(self) -> None:
         takeover, training = self.takeover, self._training
         takeover.records.details["resize_obstacle"] = self._find_resize_obstacle()
+        takeover.records.details["has_own_data"] = not is_partition(self.loaders.training)
         if dist.get_rank():
             return
         names = [type(getattr(one, "module", one)).__name__ for one in training.model]
@@ -387,8 +374,8 @@ class UnchangedScript:
         if training.has_own_models and current is not None and current.length:
             lines.append(f"The ranks take their mean after each epoch's {current.length} batches.")
         elif training.has_own_models:
-            reason = self._epochs.obstacle or "its loader has no length"
-            lines.append(f"The script evaluates and saves rank 0's own model, because {reason}.")
+            reason = self._epochs.obstacle or "the loader has no length"
+            lines.append(f"Evaluations and checkpoints have rank 0's own model, since {reason}.")
         if self._resizer is not None:
             lines.append("Batches may be resized, which assumes that the loss is a mean over them.")
         announce(f"offbeat: {' '.join(lines)}")

@@ -26,7 +26,7 @@ Bytes = NDArray[np.uint8]
 
 
 class Address(NamedTuple):
-    """The ``number`` of a transfer in a series, such as a group's collectives, and its two ranks."""
+    """A transfer's ``number`` in a series, such as a group's collectives, and its two ranks."""
 
     series: str
     number: int
@@ -166,13 +166,15 @@ class LeadingCourier(Courier):
                 if parcel.address.receiver in self.machine_ranks:
                     self._deliver(parcel)
                 else:
-                    items = msgspec.msgpack.encode((parcel.address, parcel.call)), parcel.data
+                    header = msgspec.msgpack.encode((parcel.address, parcel.call))
+                    items = header, parcel.data if len(parcel.data) else None  # as links need it
                     machine = self._find_machine(parcel.address.receiver)
                     self._links.links.send([Send(machine, PARCEL, 0, items)])
 
     def _read_message(self, message: Envelope) -> None:
         address, call = decode_item(message.items[0], tuple[Address, str])
-        self._deliver(Parcel(address, call, np.frombuffer(message.items[1], np.uint8)))
+        data: Any = b"" if message.items[1] is None else message.items[1]
+        self._deliver(Parcel(address, call, np.frombuffer(data, np.uint8)))
 
     def _deliver(self, parcel: Parcel) -> None:
         if parcel.address.receiver == self.rank:

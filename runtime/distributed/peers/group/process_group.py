@@ -6,6 +6,9 @@ ranks reduce in the order of the ranks, so they get the same bits. A collective 
 call returns, also with ``async_op=True``. Only ``irecv`` leaves its work to ``wait``.
 """
 
+# Its methods have only the overloads that torch itself calls.
+# mypy: disable-error-code="override,assignment"
+
 import itertools
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -65,7 +68,7 @@ def _decode(data: Bytes, like: Tensor) -> Tensor:
 
 
 def _combine(pieces: Sequence[Tensor], options: Any) -> Tensor:
-    operation = dist.ReduceOp(dist.ReduceOp.SUM) if options is None else options.reduceOp
+    operation: Any = dist.ReduceOp(dist.ReduceOp.SUM) if options is None else options.reduceOp
     name = operation.op.name
     result = reduce(OPERATIONS[name], pieces)
     if name == "PREMUL_SUM":
@@ -129,7 +132,7 @@ class LinkGroup(dist.ProcessGroup):
         store: dist.Store,
         timeout: timedelta,
     ) -> None:
-        super().__init__(ranks.index(courier.rank), len(ranks))  # type: ignore[call-arg,arg-type]
+        super().__init__(ranks.index(courier.rank), len(ranks))  # type: ignore[call-arg]
         self._courier = courier
         self._ranks = ranks
         self._series = series
@@ -355,7 +358,7 @@ class LinkGroup(dist.ProcessGroup):
         """Raise an error, as NCCL does."""
         raise ComputeError("recv(): under offbeat launch, it needs the sender. Pass src.")
 
-    # -- What torch asks of a group without a back end -----------------------------------------------
+    # -- What torch asks of a group without a back end -------------------------------------------
 
     def getBackendName(self) -> str:
         """Return the name under which the group's creator is registered."""

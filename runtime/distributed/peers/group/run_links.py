@@ -64,7 +64,7 @@ class RunLinks:
 
     def __init__(self, launch: LaunchSettings, greeting: str) -> None:
         self._launch = launch
-        self._greeting = greeting
+        self._greeting = msgspec.msgpack.encode(greeting)
         self._peers = set(range(len(launch.names))) - {launch.index}
         self._emulation = find_emulation(launch)
         self.changed = threading.Condition()
@@ -156,7 +156,7 @@ class RunLinks:
             self.greetings.pop(event.node, None)
             self._peers_with_channel.discard(event.node)
             if event.is_up:
-                self.links.send([Send(event.node, GREETING, 0, (self._greeting.encode(),))])
+                self.links.send([Send(event.node, GREETING, 0, (self._greeting,))])
         elif not (event.is_up or event.node in self.ended):
             problem = f"{self._launch.names[event.node]} is lost, because {event.why}"
             self._end_process(problem, ComputeError.exit_code)
@@ -164,7 +164,7 @@ class RunLinks:
     def _read_message(self, message: Envelope) -> None:
         node, kind, channel = message.frm, message.kind, self._channel
         if kind == GREETING:
-            self.greetings[node] = bytes(message.items[0]).decode()
+            self.greetings[node] = decode_item(message.items[0], str)
             self._is_formed |= self._peers <= self.greetings.keys()
         elif kind == PARCEL:
             self.on_parcel(message)
@@ -238,7 +238,7 @@ class RunLinks:
 
 
 class StageChannel:
-    """The part of a machine's ``RunLinks`` that one round thread uses, in place of ``PeerLinks``."""
+    """The part of a machine's ``RunLinks`` that a round thread uses in place of ``PeerLinks``."""
 
     def __init__(
         self, run: RunLinks, wake: Callable[[], None], describe: Callable[[], dict[str, Any]]
@@ -269,7 +269,7 @@ class StageChannel:
         self._run.links.send(sends)
 
     def reject(self, node: int, error: PeerError) -> None:
-        """Raise the ``error``, since the run cannot go on without the machine that has caused it."""
+        """Raise the ``error``, since the run cannot go on without that machine."""
         raise error
 
     def receive(self) -> Iterator[LinkEvent | Envelope]:

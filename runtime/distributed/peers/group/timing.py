@@ -1,4 +1,4 @@
-"""Adds up the time that a script spends in its own collective calls, by the line that makes them."""
+"""Adds up the time of a script's own collective calls, by the line that makes them."""
 
 import os
 import sys
