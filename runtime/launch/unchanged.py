@@ -181,6 +181,8 @@ class UnchangedProcess:
             self._has_failed = True
             why = str(error) if isinstance(error, OffbeatError) else repr(error)
             if self._links is not None:
+                if uses_own_backend(self._launch) and isinstance(error, RuntimeError):
+                    self._links.wait_for_cause()  # gloo's and NCCL's errors name no machine
                 self._links.announce_failure(getattr(error, "exit_code", 1), why)
             raise
 

@@ -5,6 +5,7 @@ So these records belong to the process, and each training lends them its status.
 """
 
 from collections.abc import Callable, Mapping
+from copy import copy
 from pathlib import Path
 from typing import Any
 
@@ -51,7 +52,7 @@ class ScriptRecords:
         assert self._launch is not None
         _, statuses, events = self._read_others()
         step = self._status.run_step
-        return Progress(step, {**statuses, self._launch.name: self._status}, events)
+        return Progress(step, {**statuses, self._launch.name: copy(self._status)}, events)
 
     def note_first_step(self, settings: Mapping[str, Any]) -> None:
         """Add to experiment.toml in a machine's run folder."""

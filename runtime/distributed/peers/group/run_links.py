@@ -219,6 +219,11 @@ class RunLinks:
 
     # -- The end -----------------------------------------------------------------------------------
 
+    def wait_for_cause(self) -> None:
+        """Give the links a moment to notice that another machine is lost or has failed."""
+        with self.changed:
+            self.changed.wait_for(lambda: self._has_failed, NOTICE_S)
+
     def announce_failure(self, code: int, why: str) -> None:
         """End the other machines, since this one's script has failed."""
         with self.changed:
