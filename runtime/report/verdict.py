@@ -17,7 +17,8 @@ from offbeat.runtime.report.recorded import RecordedRun
 from offbeat.runtime.report.speedups import has_same_fleet, is_ddp
 from offbeat.runtime.report.targets import round_up
 from offbeat.runtime.studies.layout import Layout
-from offbeat.runtime.studies.lines import get_curve
+from offbeat.runtime.studies.lines import Line, get_curve
+from offbeat.runtime.studies.table import label_setting
 
 TIE = 1.05  # times within this factor are a tie
 STRICTER_LEVELS = 8  # that are tried between the target and the best value of any setting
@@ -127,9 +128,6 @@ class Verdict:
             self._describe_seeds(leader),
             self._describe_stricter_targets(leader, ddp),
             self._describe_failures(),
-            describe_own_models(
-                {one.name: [run.line for run in one.runs] for one in self._contenders}
-            ),
         ]
         if median(values[0] for values in leader.list_values()) <= self._level:
             lines.append(
@@ -231,8 +229,12 @@ class Verdict:
 
 
 def describe_verdict(collection: RunCollection) -> str:
-    """Return the text of the verdict; "" without a target or without a result."""
+    """Return the verdict. Without a target, it only names the results that are of one rank."""
     if collection.race is not None:
         return collection.race.describe()
     has_verdict = collection.judge.target is not None and collection.runs
-    return Verdict(collection).describe() if has_verdict else ""
+    lines: dict[str, list[Line]] = {}
+    for run in collection.runs:
+        lines.setdefault(label_setting(run.axes) or "this run", []).append(run.line)
+    texts = [Verdict(collection).describe() if has_verdict else "", describe_own_models(lines)]
+    return "\n".join(filter(None, texts))

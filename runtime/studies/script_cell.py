@@ -63,6 +63,7 @@ MEMORY_MARGIN = 1.25
 ERROR_LINE = re.compile(r"(?:^|: )((?:[\w.]+(?:Error|Exception)|\S+: error): .*)")
 OWN_LINE = re.compile(r"(?:\[\w+\] )?offbeat: (.*)")  # from the driver, or from a machine
 MAX_ERROR_LENGTH = 500
+MAX_NAMED = 3  # files in one message
 # These errors of a script do not depend on its run's settings.
 COMMON_MISTAKE = re.compile(r"without offbeat\.DistributedOptimizer|which all runs would share")
 
@@ -211,8 +212,12 @@ class Launch:
             )
             return {"error": error, IS_MISTAKE: True}
         if names and "error" in line and not self.has_stepped:
-            hint = f"It has loaded {names[0]}. If an earlier run has left that, move it away."
-            return {"error": f"{line['error']}\n{hint}"}
+            hint = (
+                f"The script has taken no step after loading {', '.join(names[-MAX_NAMED:])}. If "
+                "an earlier run has left a checkpoint in the project, move it away."
+            )
+            is_result = line["error"].startswith("--metric")  # of the lack of steps
+            return {"error": hint if is_result else f"{line['error']}\n{hint}"}
         return {"loaded": names} if names else {}
 
     def _describe_failure(self, entries: Sequence[LogEntry]) -> Line:

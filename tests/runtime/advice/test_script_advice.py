@@ -398,7 +398,7 @@ def test_an_unchanged_script_gets_its_whole_launch_line(cluster):
     output = cluster.advise_unchanged(*words, "--epochs", "{length}", "--save", "{out}/a b")
     verdict = cluster.read_verdict()
     assert verdict[0].startswith("Use MoTEF with length=5: it ends as well as ddp, 4.00 times")
-    assert verdict[2].startswith("For MoTEF, this judges rank 0's own model")
+    assert verdict[2].startswith("For MoTEF, the result is that of rank 0's own model")
     assert shlex.split(verdict[-1]) == [
         *("offbeat", "launch", "--fleet"),
         "2 1s stragglers=1x4 evaluations=free rates={} device=cpu",
