@@ -62,7 +62,12 @@ UNLIMITED_BYTES = 2**60  # version 1 of cgroups shows no limit as a larger numbe
 CPU_INFO = "/proc/cpuinfo"
 VECTOR_INSTRUCTIONS = ("avx512f", "avx2", "avx", "sve", "asimd")  # flags there, the widest first
 ARGUMENTS_FIELD = 45  # arg_start in /proc/self/stat, counted from the field after the name
-PR_SET_PDEATHSIG = 1  # option of prctl(2)
+PR_SET_PDEATHSIG, PR_SET_NO_NEW_PRIVS = 1, 38  # options of prctl(2)
+LANDLOCK_CREATE_RULESET, LANDLOCK_ADD_RULE, LANDLOCK_RESTRICT_SELF = 444, 445, 446  # system calls
+LANDLOCK_GET_VERSION = LANDLOCK_PATH_BENEATH = 1
+MIN_LANDLOCK_VERSION = 3  # of Linux 6.2; earlier ones cannot forbid truncation
+# Writing, removing a folder or a file, making a folder, a file or a link, moving, and truncating.
+LANDLOCK_CHANGES = sum(1 << bit for bit in (1, 4, 5, 7, 8, 12, 13, 14))
 TRIM_THRESHOLD = -1  # parameters of mallopt(3)
 MMAP_THRESHOLD = -3
 MAX_THRESHOLD = 2**31 - 1
@@ -218,6 +223,40 @@ def find_file_path(file: IO[bytes]) -> str:
 def find_descriptor_path(descriptor: int) -> str:
     """Return a link to the file or folder that this process has open, on Linux."""
     return f"/proc/self/fd/{descriptor}"
+
+
+def _call_linux(name: str, *arguments: int | bytes | None) -> int:
+    """Call a C function whose integers are as wide as pointers; -1 on any other system."""
+    function = _find_c_function(name) if sys.platform == "linux" else None
+    values = [ctypes.c_long(one) if isinstance(one, int) else one for one in arguments]
+    return -1 if function is None else function(*values)
+
+
+def can_restrict_writes() -> bool:
+    """Return whether this system has Landlock, by which a process gives up rights of its own."""
+    version = _call_linux("syscall", LANDLOCK_CREATE_RULESET, None, 0, LANDLOCK_GET_VERSION)
+    return version >= MIN_LANDLOCK_VERSION
+
+
+def restrict_writes(folders: Sequence[Path]) -> None:
+    """Let this thread and all that it starts write only in ``folders``, if the system can."""
+    if not can_restrict_writes():
+        return
+
+    def call(name: str, *arguments: int | bytes) -> int:
+        if (result := _call_linux(name, *arguments)) < 0:
+            raise OSError(f"Landlock cannot restrict writes: {name}({arguments[0]!r}) has failed")
+        return result
+
+    rules = call("syscall", LANDLOCK_CREATE_RULESET, struct.pack("=Q", LANDLOCK_CHANGES), 8, 0)
+    for folder in filter(os.path.isdir, folders):
+        descriptor = os.open(folder, os.O_PATH)
+        rule = struct.pack("=Qi", LANDLOCK_CHANGES, descriptor)
+        call("syscall", LANDLOCK_ADD_RULE, rules, LANDLOCK_PATH_BENEATH, rule, 0)
+        os.close(descriptor)
+    call("prctl", PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0)
+    call("syscall", LANDLOCK_RESTRICT_SELF, rules, 0)
+    os.close(rules)
 
 
 def make_socket_folder() -> str:

@@ -19,8 +19,7 @@ from typing import Any
 import torch
 
 from offbeat.core.errors import ConfigError
-from offbeat.core.system import find_descriptor_path
-from offbeat.runtime.launch.landlock import restrict_writes
+from offbeat.core.system import find_descriptor_path, restrict_writes
 from offbeat.runtime.launch.project_view import ProjectView
 from offbeat.runtime.launch.timing_guards import CACHE_VARIABLES, CHANGED_PATHS, WriteGuard
 

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from offbeat.core.system import can_restrict_writes
 from offbeat.runtime.launch import project_view
-from offbeat.runtime.launch.landlock import has_landlock
 from offbeat.runtime.launch.project_view import MAX_COPIED_FILE_BYTES, ProjectView
 
 LARGE = "x" * (MAX_COPIED_FILE_BYTES + 1)
@@ -110,7 +110,7 @@ def test_no_kind_of_write_reaches_the_originals(project, tmp_path, monkeypatch):
     before, run = read_tree(project.parent), tmp_path / "runs" / "own"
     view = make_view(project, run, monkeypatch)
     (tmp_path / "temporary").mkdir()
-    program = GUARD + WRITES + (SHELL_WRITES if has_landlock() else "")
+    program = GUARD + WRITES + (SHELL_WRITES if can_restrict_writes() else "")
     subprocess.run(
         [sys.executable, "-c", program, project, run],
         cwd=view.locate(project),
