@@ -218,6 +218,9 @@ class RunFollower:
             show_line(f"{node} was stopped on its host.")
         elif state not in ALIVE:
             self._show_failure(node)
+        self._choose_shown_node()
+
+    def _choose_shown_node(self) -> None:
         running = self._list_nodes(*ALIVE)
         if running and self._shown not in (*running, *self._list_nodes(SUCCEEDED)):
             self._shown = running[0]

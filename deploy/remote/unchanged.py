@@ -50,6 +50,13 @@ class UnchangedFollower(RunFollower):
         """A node without ssh may still train. If it does not, the others fail."""
         return any(state != UNREACHABLE for state in self._list_failures().values())
 
+    def _choose_shown_node(self) -> None:
+        """Keep the first, since the run ends with it."""
+
+    def _show_failure(self, node: str) -> None:
+        if self._states[node] != ComputeError.exit_code:  # else it probably follows from another
+            super()._show_failure(node)
+
     def _should_stop(self) -> bool:
         has_one_ended = len(self._list_nodes(*ALIVE, UNREACHABLE)) < len(self._states)
         if self._is_interrupted or (has_one_ended and not self._list_nodes(*ALIVE)):
@@ -72,6 +79,10 @@ class UnchangedFollower(RunFollower):
         if not isinstance(state, ExitCode):
             show_line(f"the run has failed, because {node} was lost. {again}")
             return ComputeError.exit_code
+        if state == ComputeError.exit_code:  # the node's own message says which peer it has lost
+            super()._show_failure(node)
+            show_line(f"the run has failed. {again}")
+            return state
         if node in self._stopping:
             self._show_failure(node)
         show_line(f"the run has failed, because {node} has ended with exit code {state}. {again}")
