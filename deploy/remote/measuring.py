@@ -1,4 +1,4 @@
-"""Measures hosts for ``offbeat calibrate --script``, in a run of ``launch --hosts`` of its own.
+"""Measures hosts for ``offbeat calibrate --hosts``, in a run of ``launch --hosts`` of its own.
 
 The doctor's checks before the start measure the links. Then every machine times its batches, and
 each host measures its rates. At the end the run's folder is deleted, here and on the hosts.
@@ -9,8 +9,9 @@ import shlex
 import signal
 import subprocess
 import tempfile
+import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor, as_completed
+from concurrent.futures import Future, ThreadPoolExecutor, as_completed, wait
 from contextlib import closing, contextmanager
 from functools import partial
 from pathlib import Path
@@ -21,9 +22,10 @@ from offbeat.core import system
 from offbeat.core.errors import ComputeError, ConfigError, StorageError
 from offbeat.deploy.bandwidth import MeasuredLink, choose_targets
 from offbeat.deploy.remote.driver import HostsDriver, PreparedHosts
-from offbeat.deploy.remote.following import ERROR_BYTES, show_line
+from offbeat.deploy.remote.following import ERROR_BYTES, TICK_S, show_line
 from offbeat.deploy.remote.launcher import (
     ALIVE,
+    CLOSED,
     SUCCEEDED,
     ExitCode,
     HostError,
@@ -32,9 +34,10 @@ from offbeat.deploy.remote.launcher import (
 )
 from offbeat.deploy.remote.probing import HostFacts
 from offbeat.deploy.remote.request import HostsRequest
+from offbeat.deploy.remote.unchanged import SETTLE_S, find_cause
 from offbeat.deploy.remote.variables import write_wrapper_call
 from offbeat.runtime.calibration.script_fleet import MachineTimes, summarize_machine
-from offbeat.runtime.distributed.peers.fleet.timed import ScriptEnded, read_entries
+from offbeat.runtime.distributed.peers.fleet.timed import ScriptEnded, TimingEntry, read_entries
 from offbeat.runtime.network.hosts import Hosts
 
 __all__: list[str] = []
@@ -54,7 +57,12 @@ class HostMeasurements(NamedTuple):
 
 
 def measure_hosts(
-    hosts: str, script: Path, arguments: Sequence[str], seconds: float
+    hosts: str,
+    script: Path,
+    module: str,
+    arguments: Sequence[str],
+    seconds: float,
+    is_unchanged: bool,
 ) -> HostMeasurements:
     """Time a script's batches for so many ``seconds`` on the ``hosts``, and their links and rates.
 
@@ -64,17 +72,18 @@ def measure_hosts(
         HostError: A host has stopped replying.
         KeyboardInterrupt: A signal has ended the command.
     """
-    system.require_posix("offbeat calibrate --script")
+    system.require_posix("offbeat calibrate --hosts")
     with _handling_signals(_interrupt), tempfile.TemporaryDirectory(prefix="offbeat-") as folder:
         request = HostsRequest(
             hosts=hosts,
             script=script,
-            module="",
+            module=module,
             arguments=arguments,
             out=Path(folder, "calibrate"),
             processes=1,
             grace_s=None,
             forwarded={"time_batches": seconds},
+            is_unchanged=is_unchanged,
         )
         driver = MeasuringDriver(request)
         try:
@@ -119,6 +128,7 @@ class MeasuringDriver(HostsDriver):
         super().__init__(request)
         self._pushed: Hosts | None = None
         self._started: list[str] = []
+        self._timed: set[str] = set()  # the nodes of an unchanged script that may be stopped
 
     def measure(self) -> HostMeasurements:
         """Return the measurements. Call ``clean_hosts`` afterwards, also if this has failed."""
@@ -143,6 +153,9 @@ class MeasuringDriver(HostsDriver):
         map_nodes(partial(self.launcher.call, "start"), nodes)
         pool = ThreadPoolExecutor(len(nodes))
         try:
+            if self._request.is_unchanged:
+                ends = {node: pool.submit(self._follow_to_end, node) for node in nodes}
+                return self._await_all_machines(ends)
             futures = {node: pool.submit(self._await_machine, node) for node in nodes}
             for future in as_completed(futures.values()):
                 future.result()  # the first failure ends the calibration
@@ -152,16 +165,44 @@ class MeasuringDriver(HostsDriver):
 
     def _await_machine(self, node: str) -> MachineTimes:
         state, output = self._follow_to_end(node)
-        folder = self._recipe / "records" / node
-        if isinstance(state, ExitCode):
-            self.launcher.fetch("records", node, folder)
-        entries = read_entries(folder)
+        entries = self._fetch_entries(node) if isinstance(state, ExitCode) else []
         if state != SUCCEEDED and not any(isinstance(entry, ScriptEnded) for entry in entries):
             raise ComputeError(
                 f"--script: it has failed on {node}, where it ran alone with local steps. Its "
                 f"output ends:\n{output}"
             )
         return summarize_machine(node, entries)
+
+    def _await_all_machines(
+        self, ends: Mapping[str, Future[tuple[NodeState, str]]]
+    ) -> dict[str, MachineTimes]:
+        """Stop an unchanged script on all nodes, once all are timed or one has failed."""
+        while any(node not in self._timed and not end.done() for node, end in ends.items()):
+            if any(end.done() and end.result()[0] != SUCCEEDED for end in ends.values()):
+                wait(ends.values(), SETTLE_S)
+                break
+            time.sleep(TICK_S)
+        states = {node: end.result()[0] for node, end in ends.items() if end.done()}
+        entries = map_nodes(self._fetch_entries, ends)
+        map_nodes(partial(self.launcher.call, "stop"), ends)
+        # A guard that has ended one node has ended all.
+        guards = [one for own in entries.values() for one in own if isinstance(one, ScriptEnded)]
+        failures = {node: state for node, state in states.items() if state != SUCCEEDED}
+        if failures and not guards:
+            node = find_cause(failures)
+            raise ComputeError(
+                f"--ddp: it has failed on {node}, where it ran with local steps. Its output "
+                f"ends:\n{ends[node].result()[1]}"
+            )
+        return {
+            node: summarize_machine(node, [*own, *guards], is_unchanged=True)
+            for node, own in entries.items()
+        }
+
+    def _fetch_entries(self, node: str) -> list[TimingEntry]:
+        folder = self._recipe / "records" / node
+        self.launcher.fetch("records", node, folder)
+        return read_entries(folder)
 
     def _follow_to_end(self, node: str) -> tuple[NodeState, str]:
         """Return a node's last state, and the end of its output."""
@@ -170,7 +211,9 @@ class MeasuringDriver(HostsDriver):
             try:
                 for part in self.launcher.follow(node, offset):
                     tail, offset = (tail + part.data)[-ERROR_BYTES:], part.offset + len(part.data)
-                    if part.state not in ALIVE:
+                    if part.state == CLOSED:
+                        self._timed.add(node)
+                    elif part.state not in ALIVE:
                         return part.state, tail.decode(errors="replace").strip()
             except HostError as error:
                 problem = str(error)

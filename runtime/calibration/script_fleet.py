@@ -1,8 +1,8 @@
-"""Turns what ``offbeat calibrate --script`` has measured on the hosts into a fleet's table."""
+"""Turns what ``offbeat calibrate --hosts`` has measured on the hosts into a fleet's table."""
 
 import math
 from collections.abc import Mapping, Sequence
-from statistics import fmean, median, pstdev
+from statistics import fmean, median, median_low, pstdev
 from typing import Any, NamedTuple
 
 from offbeat.core.errors import ConfigError
@@ -44,7 +44,9 @@ class MachineTimes(NamedTuple):
     notes: list[str]
 
 
-def summarize_machine(name: str, entries: Sequence[TimingEntry]) -> MachineTimes:
+def summarize_machine(
+    name: str, entries: Sequence[TimingEntry], is_unchanged: bool = False
+) -> MachineTimes:
     """Return the times of the last model that a machine has trained.
 
     Raises:
@@ -62,10 +64,12 @@ def summarize_machine(name: str, entries: Sequence[TimingEntry]) -> MachineTimes
         elif isinstance(entry, ScriptEnded):
             reason = reason or entry.reason
     if len(shares) < MIN_SHARES:
-        raise ConfigError(_describe_early_end(name, len(shares), reason))
+        raise ConfigError(_describe_early_end(name, len(shares), reason, is_unchanged))
     timed = _drop_warm_up(shares)
-    # Every step has the shortest gap. Longer ones are evaluations and checkpoints.
-    gap_s = min(share.gap_s for share in timed)
+    # Long gaps are evaluations and checkpoints. Those of an unchanged script also have its loader,
+    # whose time varies.
+    gaps_s = [share.gap_s for share in timed]
+    gap_s = median_low(gaps_s) if is_unchanged else min(gaps_s)
     times_s = [(share.seconds + gap_s) / share.batches for share in timed]
     batches = sum(share.batches for share in timed)
     batch_s = sum(share.seconds + gap_s for share in timed) / batches
@@ -80,27 +84,41 @@ def summarize_machine(name: str, entries: Sequence[TimingEntry]) -> MachineTimes
             "Give it arguments for a longer run."
         )
     if fmean(times_s) > UNEVEN_FACTOR * median(times_s):
+        fix = "" if is_unchanged else " If they evaluate, do so inside optimizer.averaged()."
         notes.append(
             f"{name}: a few slow steps have raised its time from a median of "
-            f"{1000 * median(times_s):.3g} ms. If they evaluate, do so inside optimizer.averaged()."
+            f"{1000 * median(times_s):.3g} ms.{fix}"
+        )
+    with_pauses_s = sum(share.seconds + share.gap_s for share in timed) / batches
+    if is_unchanged and with_pauses_s > UNEVEN_FACTOR * batch_s:
+        notes.append(
+            f"{name}: long pauses between steps were taken for evaluations, and left out. If they "
+            f"are waits for the loader, a batch takes {1000 * with_pauses_s:,.1f} ms."
         )
     if len(models) > 1:
         notes.append(f"{name}: the script has trained {len(models)} models; the last one counts.")
     return MachineTimes(models[-1], batch_s, sigma, batches, notes)
 
 
-def _describe_early_end(name: str, steps: int, reason: str) -> str:
+def _describe_early_end(name: str, steps: int, reason: str, is_unchanged: bool) -> str:
+    option = "--ddp" if is_unchanged else "--script"
     if reason:
-        return f"--script: it could not be timed on {name}, because {reason}"
+        return f"{option}: it could not be timed on {name}, because {reason}"
     if steps:
+        untimed = int(is_unchanged)  # its last step, which no forward pass ends
         return (
-            f"--script: on {name} it has ended after {steps} of the {MIN_SHARES} steps that a "
-            "measurement needs. Give it arguments for a longer run, after --."
+            f"{option}: on {name} it has ended after {steps + untimed} of the "
+            f"{MIN_SHARES + untimed} steps that a measurement needs. "
+            "Give it arguments for a longer run, after --."
         )
+    place = (
+        "of a DistributedDataParallel model"
+        if is_unchanged
+        else "in the batches() or epoch() of an offbeat.DistributedOptimizer"
+    )
     return (
-        f"--script: on {name} it has ended without a step in the batches() or epoch() of an "
-        "offbeat.DistributedOptimizer. Port it first, or give it arguments with which it trains "
-        "and does not resume a finished run."
+        f"{option}: on {name} it has ended without a step {place}. Give it arguments with which "
+        "it trains and does not resume a finished run."
     )
 
 
@@ -133,7 +151,7 @@ def build_fleet_table(
     if len(set(sizes.values())) > 1:
         listed = ", ".join(f"{size:,} on {name}" for name, size in sizes.items())
         raise ConfigError(
-            f"--script: its trainable parameters differ between the machines ({listed}). Build "
+            f"the script's trainable parameters differ between the machines ({listed}). Build "
             "the same model on all."
         )
     keys = dict.fromkeys(key for rates in host_rates for key in rates)

@@ -24,12 +24,12 @@ from offbeat.runtime.cli.launch import has_address
 from offbeat.runtime.cli.runs import INTERRUPTED, console, print_plain
 from offbeat.runtime.cli.threads import release_torch_threads
 from offbeat.runtime.experiment.overrides import apply_overrides
-from offbeat.runtime.launch.modules import find_script
+from offbeat.runtime.launch.modules import find_ddp_script, find_script
 
 
 def calibrate(
     file: Annotated[
-        str | None, typer.Argument(help="An experiment file (TOML). With --script, leave it out.")
+        str | None, typer.Argument(help="An experiment file (TOML). With --hosts, leave it out.")
     ] = None,
     algorithm: Annotated[
         list[str] | None,
@@ -69,6 +69,10 @@ def calibrate(
             help="The script's arguments, after --. {out} becomes a temporary folder, and {seed} 0."
         ),
     ] = None,
+    ddp: Annotated[
+        str | None,
+        typer.Option(help="In place of --script, an unchanged script for torchrun, or a module."),
+    ] = None,
     rates_of: Annotated[
         str | None, typer.Option(help="Print this host's rates for a device.", hidden=True)
     ] = None,
@@ -78,7 +82,7 @@ def calibrate(
     if rates_of is not None:
         _print_rates(rates_of, workers or 1)
         return
-    if script is not None or hosts is not None:
+    if script is not None or ddp is not None or hosts is not None:
         # Without a file, the parser takes the script's first argument for one.
         words = [] if file is None else [file, *(arguments or ())]
         _check_script_options(
@@ -90,11 +94,11 @@ def calibrate(
             passes=None if passes == PASSES else passes,
             set=overrides or None,
         )
-        _calibrate_script(script, hosts, words, seconds, out.expanduser(), overwrite)
+        _calibrate_script(script, ddp, hosts, words, seconds, out.expanduser(), overwrite)
         return
     if arguments:
         raise ConfigError(
-            f'"{arguments[0]}" has no use. Give one experiment file, or --script and --hosts.'
+            f'"{arguments[0]}" has no use. Give one experiment file, or --hosts and a script.'
         )
     table: dict[str, Any] = {} if file is None else read_experiment(Path(file))
     given = {key: value for key, value in (("task", task), ("algorithm", algorithm)) if value}
@@ -113,18 +117,19 @@ def _check_script_options(words: list[str], **unused: object) -> None:
     """Raise ConfigError for what only an experiment takes. The ``words`` are positional."""
     if has_address(words):
         raise ConfigError(
-            f'"{words[0]}" has no use beside --script and --hosts. Join the hosts by commas '
+            f'"{words[0]}" has no use beside a script and --hosts. Join the hosts by commas '
             "without spaces, as in gpu1,gpu2, and put the script's arguments after --."
         )
     if given := [option for option, value in unused.items() if value is not None]:
         raise ConfigError(
-            f"--{given[0]} is for an experiment, and cannot be combined with --script or --hosts. "
+            f"--{given[0]} is for an experiment, and cannot be combined with a script or --hosts. "
             "Leave it out, or put it after -- if it is the script's."
         )
 
 
 def _calibrate_script(
     script: Path | None,
+    ddp: str | None,
     hosts: str | None,
     words: list[str],
     seconds: float,
@@ -134,16 +139,16 @@ def _calibrate_script(
     from offbeat.deploy.remote.measuring import measure_hosts  # torch is slow to import
     from offbeat.runtime.calibration.script_fleet import build_fleet_table
 
-    if script is None or hosts is None:
+    if (script is None) == (ddp is None) or hosts is None:
         raise ConfigError(
-            "--script and --hosts belong together, as in --script train.py --hosts gpu1,gpu2. To "
-            'measure two workers on this machine, pass --hosts "localhost slots=2".'
+            "--hosts goes with either --ddp or --script, as in --ddp train.py --hosts gpu1,gpu2. "
+            'To measure two workers on this machine, pass --hosts "localhost slots=2".'
         )
-    script = find_script(script, "")
+    script, module = (find_script(script, ""), "") if ddp is None else find_ddp_script(ddp)
     check_seconds(seconds)
     check_output(out, overwrite)
     try:
-        measured = measure_hosts(hosts, script, words, seconds)
+        measured = measure_hosts(hosts, script, module, words, seconds, ddp is not None)
     except KeyboardInterrupt:
         print_plain(f"interrupted; {out} was not written.")
         raise typer.Exit(INTERRUPTED) from None
@@ -165,7 +170,8 @@ def _calibrate_script(
     print_plain(f"parameters: {fleet['parameters']:,}")
     for note in notes:
         console.print(note, style="yellow", markup=False, highlight=False)
-    command = ["offbeat", "advise", "--script", _name_path(script), _name_path(out)]
+    option = "--script" if ddp is None else "--ddp"
+    command = ["offbeat", "advise", option, module or _name_path(script), _name_path(out)]
     command += ["--", *words] if words else []
     print_plain(f"fleet: {out}\nTo find the best method for it, run:\n{shlex.join(command)}")
 

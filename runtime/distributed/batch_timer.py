@@ -5,6 +5,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import NamedTuple, TypeVar
 
+from torch.optim.optimizer import register_optimizer_step_post_hook
+
 T = TypeVar("T")
 
 
@@ -79,3 +81,55 @@ class BatchTimer:
 
     def add_updates(self, count: int) -> None:
         """Do nothing, for the same reason."""
+
+
+class StepTimer(BatchTimer):
+    """Times an unchanged script, whose hooks come around each forward and backward pass.
+
+    A share is then all passes of one optimiser step. Its gap has that step and the loader's next
+    batch. No time includes the script's collectives, whose total ``read_waited_s`` returns.
+    """
+
+    def __init__(
+        self,
+        before_share: Callable[[], None],
+        after_share: Callable[[ShareTime], None],
+        wait_for_device: Callable[[], None],
+        read_waited_s: Callable[[], float],
+    ) -> None:
+        super().__init__(before_share, after_share, wait_for_device)
+        self._read_waited_s = read_waited_s
+        self._waited_s = read_waited_s()
+        self._seconds = 0.0
+        self._has_stepped = False
+        register_optimizer_step_post_hook(self._note_step)
+
+    def _note_step(self, *arguments: object) -> None:
+        self._has_stepped = True
+
+    def _take_lap(self) -> float:
+        before_s, self._waited_s = self._waited_s, self._read_waited_s()
+        seconds = max(self._end_lap() - (self._waited_s - before_s), 0.0)
+        self._lap_start_s = time.perf_counter()
+        return seconds
+
+    def begin_fetching(self) -> None:
+        """Note that a forward pass begins, which ends the last share if a step has followed it."""
+        gap_s = self._take_lap()
+        if not self._batches:
+            self._before_share()
+        elif self._has_stepped:
+            self._after_share(ShareTime(self._batches, self._seconds, gap_s))
+            self._batches, self._seconds = 0, 0.0
+        else:
+            self._seconds += gap_s
+        self._has_stepped = False
+        self._lap_start_s = time.perf_counter()
+
+    def begin_share(self, batches: int) -> None:
+        """Count a batch."""
+        self._batches += batches
+
+    def end_share(self) -> None:
+        """Note that the backward pass has ended."""
+        self._seconds += self._take_lap()

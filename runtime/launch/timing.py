@@ -1,7 +1,8 @@
-"""Runs a script on one machine alone, so that ``offbeat calibrate`` learns its time for a batch.
+"""Runs a script on one machine, so that ``offbeat calibrate`` learns its time for a batch.
 
 The script sees the rank and the world size of the real run, but takes only local steps. So no time
-includes a transfer or a wait for a straggler, and a large model needs no fast link.
+includes a transfer or a wait for a straggler, and a large model needs no fast link. A ported script
+runs alone. An unchanged one stays connected to the other machines, for its own collectives.
 """
 
 import os
@@ -41,7 +42,9 @@ class TimingSupervisor(Supervisor):
         remove_made_folders(scratch)
         if self._is_stopping:
             return INTERRUPTED
-        return 0 if code in (0, ENDED_CODE) else 1  # keep.sh would restart after other codes
+        if code in (0, ENDED_CODE):
+            return 0
+        return max(code, 1) if self._launch.is_unchanged else 1  # so that keep.sh does not restart
 
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
         self._is_stopping = True
@@ -52,14 +55,9 @@ def time_script(words: Sequence[str], launch: LaunchSettings, hosts: Hosts, seco
     """Time the script in ``words`` as the machine of ``launch``, and return the exit code."""
     names_by_host = [[node.name for node in host.nodes()] for host in hosts.hosts]
     on_host = next(names for names in names_by_host if launch.name in names)
-    neighbours = [name for name in on_host if name != launch.name]
-    alone = replace(
+    neighbours = [name for name in on_host if name != launch.name and not launch.is_unchanged]
+    timed = replace(
         launch,
-        names=[launch.name],
-        endpoints=[launch.endpoints[launch.index]],
-        processes=[launch.processes[launch.index]],
-        index=0,
-        min_replicas=1,
         hang_timeout_s=HANG_TIMEOUT_S,
         save_every_s=0.0,
         algorithm=LOCAL_METHOD,
@@ -67,11 +65,22 @@ def time_script(words: Sequence[str], launch: LaunchSettings, hosts: Hosts, seco
         balance=NO_BALANCE,
         timing=TimingSettings(seconds, launch.first_rank, launch.world_size, neighbours),
     )
-    out = Path(launch.folder).resolve().with_name(f"out-{launch.name}")
+    if not launch.is_unchanged:
+        timed = replace(
+            timed,
+            names=[launch.name],
+            endpoints=[launch.endpoints[launch.index]],
+            processes=[launch.processes[launch.index]],
+            index=0,
+            min_replicas=1,
+        )
+    owner = on_host[0] if launch.is_unchanged else launch.name  # as of the project's copy
+    out = Path(launch.folder).resolve().with_name(f"out-{owner}")
     out.mkdir(exist_ok=True)
     words = [word.replace("{seed}", "0").replace("{out}", str(out)) for word in words]
     try:
-        return TimingSupervisor(words, alone, max_restarts=0).run()
-    finally:  # the neighbours must not wait for a script that has ended
-        for stage in READY, DONE:
-            get_marker(launch, launch.name, stage).touch()
+        return TimingSupervisor(words, timed, max_restarts=0).run()
+    finally:
+        if neighbours:  # they must not wait for a script that has ended
+            for stage in READY, DONE:
+                get_marker(launch, launch.name, stage).touch()

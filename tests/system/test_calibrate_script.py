@@ -1,4 +1,4 @@
-"""``offbeat calibrate --script``, on localhost and over a real sshd."""
+"""``offbeat calibrate --hosts``, on localhost and over a real sshd."""
 
 import os
 import shlex
@@ -68,16 +68,54 @@ for step in range(2 if case == "short" else 10**6):
             save_file(model.state_dict(), f"{notes}/model.pt")
         torch.save(model.state_dict(), f"{notes if case == 'saves' else out}/model.pt")
 """
+# The same for --ddp: a pass takes 0.1 s or 0.3 s, and the loader and the optimiser 0.02 s each.
+UNCHANGED = """
+import atexit, os, subprocess, sys, time, types
+import torch
+import torch.distributed as dist
+from offbeat.runtime.distributed import batch_timer
+from offbeat.runtime.distributed.peers import backend
+
+case, notes, out = sys.argv[1:4]
+assert (case, os.environ["RANK"]) != ("fails early", "1"), "a mistake in the script"
+now_s = waited_s = 0.0
+batch_timer.time = types.SimpleNamespace(perf_counter=lambda: now_s + waited_s)
+backend.read_collective_s = lambda: waited_s
+dist.init_process_group("gloo")
+rank = dist.get_rank()
+atexit.register(subprocess.run, ["touch", f"{notes}/exited"])
+model = torch.nn.Linear(4, 3)
+model.bias.requires_grad = False
+model = torch.nn.parallel.DistributedDataParallel(model)
+optimizer = torch.optim.SGD(model.parameters(), 0.05)
+for step in range(2 if case == "short" else 10**6):
+    for _ in range(2):
+        now_s += 0.02
+        loss = model(torch.randn(8, 4)).square().mean()
+        now_s += (0.3 if rank else 0.1) + 5.0 * (step < 3)  # it compiles
+        loss.backward()
+    optimizer.step()
+    now_s += 0.02
+    dist.all_reduce(loss.detach())
+    waited_s += 1.0
+    assert not (case == "crashes" and rank == 1), "a mistake in the script"
+    if step % 4 == 0 and rank == 0:
+        now_s += 2.0
+        torch.save(model.state_dict(), "model.pt")
+        torch.save(model.state_dict(), f"{notes if case == 'saves' else out}/model.pt")
+"""
 TWO_SLOTS = "localhost slots=2"
 
 
 class Calibration:
     """One command in ``project``, which has its temporary files in ``temporary``."""
 
-    def __init__(self, project, temporary, hosts, case, *options):
+    def __init__(self, project, temporary, hosts, case, *options, is_unchanged=False):
         self.project, self.temporary = project, temporary
         self.words = [case, str(project / "notes"), "{out}", "{seed}", "a b", "{x}"]
-        words = ["--script", "train.py", "--hosts", hosts, "--seconds", "2", *options]
+        (project / "train.py").write_text(UNCHANGED if is_unchanged else SCRIPT)
+        option = "--ddp" if is_unchanged else "--script"
+        words = [option, "train.py", "--hosts", hosts, "--seconds", "2", *options]
         with (project.parent / "output").open("w") as output:
             self.process = ForkedPopen(
                 command("calibrate", *words, "--", *self.words),
@@ -115,14 +153,13 @@ class Calibration:
 def calibrate(tmp_path):
     project, runs = tmp_path / "my project", []
     (project / "notes").mkdir(parents=True)
-    (project / "train.py").write_text(SCRIPT)
     for folder in project, project / "notes":
         (folder / "model.pt").write_text("of a real run")
 
     with tempfile.TemporaryDirectory() as temporary:
 
-        def calibrate(*arguments):
-            runs.append(Calibration(project, Path(temporary), *arguments))
+        def calibrate(*arguments, **named):
+            runs.append(Calibration(project, Path(temporary), *arguments, **named))
             return runs[-1]
 
         yield calibrate
@@ -186,11 +223,41 @@ def test_a_script_that_cannot_be_timed_leaves_nothing(calibrate, case, code, tex
     assert text in run.output
 
 
+@pytest.mark.wide
+def test_it_times_an_unchanged_script_without_evaluations_and_waits(hosts, calibrate):
+    run = calibrate("gpu1:2,gpu2", "trains", is_unchanged=True)
+    run.check_end(0)
+    check_hosts_are_clean(hosts)
+    read_fleet(run, [0.13, 0.33, 0.33])
+    assert "gpu1-0: long pauses" in run.output
+    assert "gpu2: long pauses" not in run.output
+    assert not (run.project / "notes" / "exited").exists()
+    words = shlex.split(run.output.splitlines()[-1])
+    assert words == ["offbeat", "advise", "--ddp", "train.py", "fleet.toml", "--", *run.words]
+
+
+@pytest.mark.wide
+@pytest.mark.parametrize(
+    ("case", "code", "text"),
+    [
+        ("fails early", 5, "a mistake in the script"),
+        ("crashes", 5, "a mistake in the script"),
+        ("short", 2, "after 2 of the 5 steps"),
+        ("saves", 2, "was about to change"),
+    ],
+)
+def test_an_unchanged_script_that_cannot_be_timed_leaves_nothing(calibrate, case, code, text):
+    run = calibrate(TWO_SLOTS, case, is_unchanged=True)
+    run.check_end(code)
+    assert text in run.output
+
+
 @pytest.mark.parametrize(
     ("options", "text"),
     [
         (["--out", "train.py"], 'ends in ".toml"'),
         (["--workers", "4"], "--workers is for an experiment"),
+        (["--ddp", "train.py"], "either --ddp or --script"),
         (["gpu2"], '"gpu2" has no use'),
     ],
 )

@@ -12,6 +12,7 @@ from offbeat.runtime.distributed.peers.data.dealer import LedgerDealer
 from offbeat.runtime.distributed.peers.data.epochs import iterate_steps
 from offbeat.runtime.distributed.peers.fleet.driven import make_pacer, open_journal
 from offbeat.runtime.distributed.peers.fleet.timed import make_timer
+from offbeat.runtime.distributed.peers.group.timing import read_collective_s
 from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings, read_launch_settings
 from offbeat.runtime.distributed.peers.methods.diloco import PeerDiLoCoStepper
 from offbeat.runtime.distributed.peers.methods.gossip import MachineGossip, check_smaller_graphs
@@ -48,7 +49,7 @@ class PeerBackend:
         launch = _read_launch()
         context.connection.pacer = make_pacer(launch, context.setup)
         if launch.timing is not None:
-            context.connection.pacer = make_timer(launch, context.setup)
+            context.connection.pacer = make_timer(launch, context.setup, read_collective_s)
         open_journal(launch, context.setup)
         if len(launch.names) > 1 and not (dist.get_rank() or launch.is_unchanged):
             watch_default_group()

@@ -1,7 +1,10 @@
-"""The fleet that ``calibrate --script`` derives from its measurements."""
+"""The fleet that ``calibrate --hosts`` derives from its measurements."""
+
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
+import torch
 from devices import DEVICES, simulate_named_device  # noqa: F401
 
 from offbeat.core.errors import ConfigError
@@ -9,7 +12,8 @@ from offbeat.deploy.bandwidth import choose_targets
 from offbeat.runtime.calibration import rates
 from offbeat.runtime.calibration.output import write_fleet
 from offbeat.runtime.calibration.script_fleet import build_fleet_table, summarize_machine
-from offbeat.runtime.distributed.batch_timer import ShareTime
+from offbeat.runtime.distributed import batch_timer
+from offbeat.runtime.distributed.batch_timer import ShareTime, StepTimer
 from offbeat.runtime.distributed.peers.fleet.timed import ModelOpened, ScriptEnded, ShareTimed
 from offbeat.runtime.emulation.fleets import check_can_finish, parse_fleet
 from offbeat.workers.fleet.rates import Rates
@@ -40,6 +44,36 @@ def test_the_spread_of_micro_batches_is_recovered_from_whole_steps():
     assert machine.batch_s == pytest.approx(np.exp(0.2**2 / 2), rel=0.01)
     assert machine.sigma == pytest.approx(0.2, rel=0.05)
     assert not machine.notes
+
+
+def test_an_unchanged_script_is_charged_its_loader_and_its_step_but_no_waits(monkeypatch):
+    clock, entries = SimpleNamespace(busy_s=0.0, waited_s=0.0), [ModelOpened(1, "cpu")]
+    clock.perf_counter = lambda: clock.busy_s + clock.waited_s
+    monkeypatch.setattr(batch_timer, "time", clock)
+    optimizer = torch.optim.SGD([torch.zeros(1)])
+    monkeypatch.setattr(
+        batch_timer, "register_optimizer_step_post_hook", optimizer.register_step_post_hook
+    )
+    timer = StepTimer(
+        before_share=lambda: None,
+        after_share=lambda share: entries.append(ShareTimed(share)),
+        wait_for_device=lambda: None,
+        read_waited_s=lambda: clock.waited_s,
+    )
+    for step in range(21):
+        for _ in range(4):
+            clock.busy_s += 1  # the loader
+            timer.begin_fetching()
+            timer.begin_share(1)
+            clock.busy_s += 5
+            clock.waited_s += 30  # as in SyncBatchNorm
+            timer.end_share()
+        optimizer.step()
+        clock.busy_s += 8 + 100 * (step % 5 == 0)  # the step, and an evaluation
+        clock.waited_s += 70
+    machine = summarize_machine("a", entries, is_unchanged=True)
+    assert (machine.batch_s, machine.sigma, machine.batches) == (1 + 5 + 8 / 4, 0, 40)
+    assert "a batch takes 13,000.0 ms" in machine.notes[0]
 
 
 def test_a_short_run_loses_its_warm_up_and_gets_a_note():

@@ -1,4 +1,4 @@
-"""Records the batches of a machine under ``offbeat calibrate --script``, and ends its script.
+"""Records the batches of a machine under ``offbeat calibrate --hosts``, and ends its script.
 
 The earlier half of the shares is the warm-up. So the longer a script compiles or fills its caches,
 the longer it runs. The script is then ended without its exit handlers, which might save a model.
@@ -8,6 +8,7 @@ import json
 import os
 import sys
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from functools import cache, partial
 from pathlib import Path
@@ -17,7 +18,7 @@ import msgspec
 import psutil
 import torch
 
-from offbeat.runtime.distributed.batch_timer import BatchTimer, ShareTime
+from offbeat.runtime.distributed.batch_timer import BatchTimer, ShareTime, StepTimer
 from offbeat.runtime.distributed.comm.transport import wait_for_stream
 from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings
 from offbeat.runtime.distributed.settings import Setup
@@ -99,7 +100,8 @@ def end_early(launch: LaunchSettings, reason: str, script_pid: int | None = None
 class ShareRecorder:
     """Writes the shares of all the script's ``DistributedOptimizer`` objects.
 
-    The machines of a host begin together, and each goes on until all are timed.
+    The machines of a host begin together, and each goes on until all are timed. An unchanged
+    script needs all machines, so it goes on until the command stops them.
     """
 
     def __init__(self) -> None:
@@ -128,7 +130,7 @@ class ShareRecorder:
             if is_long and len(timed_s) >= MIN_TIMED_SHARES:
                 self._is_done = True
                 get_marker(launch, launch.name, DONE).touch()
-        if self._is_done and _have_neighbours_reached(launch, DONE):
+        if self._is_done and not launch.is_unchanged and _have_neighbours_reached(launch, DONE):
             end_script()
 
 
@@ -142,9 +144,11 @@ def _get_recorder() -> ShareRecorder:
     return ShareRecorder()
 
 
-def make_timer(launch: LaunchSettings, setup: Setup) -> BatchTimer | None:
+def make_timer(
+    launch: LaunchSettings, setup: Setup, read_collective_s: Callable[[], float]
+) -> BatchTimer | None:
     """Return the timer of a machine's first process, and None for its others."""
-    if int(os.environ["LOCAL_RANK"]):
+    if launch.process_index:
         return None
     device, recorder = setup.parameters.device, _get_recorder()
     model = ModelOpened(sum(p.numel() for p in setup.parameters.trainable.values()), device.type)
@@ -155,4 +159,7 @@ def make_timer(launch: LaunchSettings, setup: Setup) -> BatchTimer | None:
         wait_for_stream(device)
 
     before_share = partial(recorder.prepare_share, launch, model)
-    return BatchTimer(before_share, partial(recorder.add_share, launch), wait_for_device)
+    after_share = partial(recorder.add_share, launch)
+    if launch.is_unchanged:
+        return StepTimer(before_share, after_share, wait_for_device, read_collective_s)
+    return BatchTimer(before_share, after_share, wait_for_device)
