@@ -25,7 +25,7 @@ from offbeat.runtime.experiment.loop_memory import estimate_loop_memory
 from offbeat.runtime.experiment.memory import count_neighbours
 from offbeat.runtime.experiment.script_methods import find_script_obstacle
 from offbeat.runtime.experiment.training import can_divide_steps, has_gradient_jobs
-from offbeat.runtime.experiment.unchanged import check_method
+from offbeat.runtime.experiment.unchanged import check_method, is_torch_ddp
 from offbeat.runtime.run.printed_metrics import check_metrics, name_metric
 from offbeat.runtime.studies import race, script_metrics
 from offbeat.runtime.studies.lines import Line, Table, get_curve
@@ -249,7 +249,8 @@ def choose_methods(
         choices["corrected Nesterov"] = Choice(corrected, balances)
     for text in further:
         method = make_part(ALGORITHMS, text)
-        can_balance = is_unchanged or can_divide_steps(method) or has_gradient_jobs(method)
+        can_balance = can_divide_steps(method) or has_gradient_jobs(method)
+        can_balance = not is_torch_ddp(text) if is_unchanged else can_balance
         label = FILE_REFERENCE.sub(r"\2", text)
         label = text if label in choices else label
         choices[f"{label} as given" if label in choices else label] = Choice(

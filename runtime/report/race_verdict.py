@@ -155,7 +155,7 @@ class RaceVerdict:
         if race.is_finished and (reason := get_first_line(race.ddp).get("needs_ddp")):
             lines = [
                 f"Keep DDP: no other method can run this script unchanged. {end_sentence(reason)}",
-                "They need a port to offbeat.DistributedOptimizer, and then advise --script.",
+                "To try the others, port it to offbeat.DistributedOptimizer, and pass --script.",
             ]
             return "\n".join([*lines, *self._describe_launch(race.ddp)])
         if not race.is_finished or (race.has_result and not race.rivals):

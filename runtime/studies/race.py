@@ -24,6 +24,7 @@ from offbeat.runtime.studies.table import get_line_direction
 SECTION = "advice"
 LENGTH = "length"  # the placeholder of a run's length
 MIN_GAIN = 1.1  # in speed, below which a change is not worth its risk
+UNCHANGED_TIE = 1.01  # such a script's methods all take every step, so their times are often equal
 RANGE_SEEDS = 3  # the fewest whose range is the margin
 MARGIN = 0.02  # of DDP's result, if there is no range
 LENGTH_FACTORS = (1.25, 1.5, 2, 3, 4, 6, 8)
@@ -104,6 +105,7 @@ class Race:
         seeds: The study's seeds.
         read_line: Returns finished runs.
         is_tuned: Whether ``methods`` is complete, because no tuning trial is missing.
+        tie: Among methods whose times differ by less than this factor, the first is preferred.
 
     Attributes:
         metric: The evaluation that is compared.
@@ -119,8 +121,9 @@ class Race:
         seeds: list[int],
         read_line: ReadLine,
         is_tuned: bool,
+        tie: float = 1.0,
     ) -> None:
-        self.length, self.seeds = options.length, seeds
+        self.length, self.seeds, self._tie = options.length, seeds, tie
         self.metric, self.sign = options.metric or "", 1
         self.read_line = read_line
         self.entrants = [
@@ -187,7 +190,7 @@ class Race:
     @property
     def gain_to_beat(self) -> float:
         """The gain that a method must exceed to be first."""
-        return MIN_GAIN if self.winner is None else self.find_gain(self.winner)
+        return MIN_GAIN if self.winner is None else self._tie * self.find_gain(self.winner)
 
     def _read_runs(self, entrant: Entrant) -> None:
         lines = {seed: self.read_line(entrant.axes, seed) for seed in entrant.seeds}
@@ -214,7 +217,8 @@ class Race:
             remaining = [entrant for entrant in remaining if hopes[entrant] > self.gain_to_beat]
             if not remaining:
                 return True
-            entrant = max(remaining, key=hopes.__getitem__)
+            best = max(hopes[entrant] for entrant in remaining)
+            entrant = next(one for one in remaining if self._tie * hopes[one] >= best)
             if entrant.seeds != self.seeds:
                 entrant.seeds = self.seeds
                 self._read_runs(entrant)

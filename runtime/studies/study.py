@@ -589,7 +589,8 @@ class Study:
         def read_line(axes: Setting, seed: int) -> Line | None:
             return done.get(self._make_cell(axes, seed).key)
 
-        self.race = race.Race(self.race_options, methods, self.seeds, read_line, is_tuned)
+        tie = race.UNCHANGED_TIE if self.script is not None and self.script.is_unchanged else 1.0
+        self.race = race.Race(self.race_options, methods, self.seeds, read_line, is_tuned, tie)
         return [(entrant.axes, entrant.seeds) for entrant in self.race.entrants]
 
     def _tune_setting(self, axes: Setting, done: Done) -> tuple[Setting, bool]:

@@ -414,6 +414,14 @@ def test_an_unchanged_script_gets_its_whole_launch_line(cluster):
     assert rows == [["train.py:41", "all_reduce", 300, 5, 5]]
 
 
+@pytest.mark.parametrize(("seconds", "advised"), [(49.9, "all-reduce"), (49, "AsGrad")])
+def test_in_a_tie_an_unchanged_script_gets_the_method_that_is_most_like_ddp(
+    seconds, advised, cluster
+):
+    cluster.methods = {"ddp": (100, 1.0), "allreduce": (50, 1.0), "asgrad": (seconds, 1.0)}
+    assert f"Use {advised}: " in cluster.advise_unchanged()
+
+
 def test_only_what_can_run_an_unchanged_script_races(cluster):
     cluster.methods = {"ddp": (100, 1.0), "allreduce": (50, 1.0)}
     cluster.unchanged["resize_obstacle"] = "it has no DataLoader"
