@@ -20,6 +20,7 @@ from offbeat.algorithms.gossip import Gossip
 from offbeat.algorithms.server import Algorithm
 from offbeat.core.errors import ConfigError
 from offbeat.runtime.distributed.comm.collectives import unobserved
+from offbeat.runtime.distributed.comm.groups import wait_for_gloo_threads
 from offbeat.runtime.distributed.peers.launch_settings import (
     DEFAULT_METHOD,
     LaunchSettings,
@@ -195,6 +196,8 @@ def _reset_gradients(reset: Any, optimizer: Optimizer, *given: Any, **named: Any
 def _destroy_group(destroy: Any, group: dist.ProcessGroup | None = None) -> None:
     if group in (None, dist.group.WORLD):
         _scripts[0].close_unless_failing()
+    # They need the GIL. If the script frees its DDP next, that joins them while it holds the GIL.
+    wait_for_gloo_threads()
     destroy(group)
 
 

@@ -9,7 +9,6 @@ from torch.distributed import device_mesh, distributed_c10d
 from torch.distributed.fsdp import FullyShardedDataParallel
 from torch.nn.parallel import DistributedDataParallel
 
-from offbeat.runtime.distributed.comm.groups import wait_for_gloo_threads
 from offbeat.runtime.launch.devices import batch_norm
 from offbeat.runtime.launch.devices.callers import answer_script
 from offbeat.runtime.launch.devices.mapping import DeviceMapping
@@ -39,7 +38,6 @@ def _map_groups(mapping: DeviceMapping) -> None:
 
     for module in MODULES:
         _default_to_gloo(module, mapping)
-        _wait_before_destroying(module)
         convert_argument(module, "new_group", "backend", 2, mapping.map_backend)
         convert_argument(module, "barrier", "device_ids", 2, drop)
         for name in ("init_process_group", "new_group"):
@@ -56,21 +54,6 @@ def _default_to_gloo(module: Any, mapping: DeviceMapping) -> None:
         initialize(mapping.map_backend(backend) or "gloo", *args, **kwargs)
 
     module.init_process_group = initialize_gloo
-
-
-def _wait_before_destroying(module: Any) -> None:
-    """Let gloo's threads release their last tensors in ``destroy_process_group``.
-
-    They need the GIL for that. If the script frees its DDP next, that holds the GIL and joins them.
-    """
-    destroy = module.destroy_process_group
-
-    @functools.wraps(destroy)
-    def destroy_when_idle(*args: Any, **kwargs: Any) -> None:
-        wait_for_gloo_threads()
-        destroy(*args, **kwargs)
-
-    module.destroy_process_group = destroy_when_idle
 
 
 def _map_wrappers(mapping: DeviceMapping) -> None:
