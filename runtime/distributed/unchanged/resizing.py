@@ -73,7 +73,8 @@ class BatchResizer:
         batches, loader = new.loader.batch_sampler, new.loader
         is_known = type(batches) is BatchSampler and type(batches.sampler) is DistributedSampler
         if is_known and self._is_training_at_start and self._began_training == {True}:
-            count = loader.num_workers * (loader.prefetch_factor or 0) + self._step_batches + 1
+            ahead = loader.num_workers * (loader.prefetch_factor or 0) + 1
+            count = self._round_to_steps(ahead) + self._step_batches
             ranks = range(dist.get_world_size())
             self._plan(new, 0, [_list_batches(batches, rank, count) for rank in ranks])
 
@@ -104,13 +105,19 @@ class BatchResizer:
         estimate, queue = self._balancer.list_estimates().get(0), current.indices
         seconds, error = (estimate.seconds, estimate.error) if estimate else (0.0, 0.0)
         with queue.lock:
-            upcoming = queue.peek(2 * interval * batches)
-            offers = gather_from_all(Offer(seconds, error, queue.position, upcoming))
+            # A step's batches get one size, since a script may divide by the tokens of them all.
+            start = current.used + self._round_to_steps(queue.position - current.used)
+            skipped = start - queue.position
+            upcoming = queue.peek(skipped + 2 * interval * batches)[skipped:]
+            offers = gather_from_all(Offer(seconds, error, start, upcoming))
             self._seconds, self._errors = np.array([offer[:2] for offer in offers]).T
             self._sizes = self._divide(current.batch_size or 1, self._sizes)
             first = max(offer.position for offer in offers)
             self._plan(current, first, [one.batches[first - one.position :] for one in offers])
         self._report_sizes(current.batch_size or 1)
+
+    def _round_to_steps(self, batches: int) -> int:
+        return math.ceil(batches / self._step_batches) * self._step_batches
 
     def _plan(self, current: LoaderPass, first: int, by_rank: Iterable[list[Indices]]) -> None:
         """Take this rank's part of all ranks' batches from the position ``first`` on."""

@@ -352,7 +352,7 @@ class UnchangedScript:
             records.has_own_model = False
 
     def _find_resize_obstacle(self) -> str:
-        return self._unequal_call or find_resize_obstacle(self.loaders, self._training.model)
+        return find_resize_obstacle(self.loaders, self._training.model) or self._unequal_call
 
     def _report_takeover(self) -> None:
         takeover, training = self.takeover, self._training
