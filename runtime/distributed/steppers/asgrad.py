@@ -197,10 +197,13 @@ class AsGradStepper(LateGradientStepper[ServerDetail]):
         sample = self._sample_all_weights()
         self._parameters.write(exact)
         if not torch.equal(sample, self._batch_sample):
+            fix = (
+                "Change them in register_step_post_hook of the wrapped optimiser, or on all ranks "
+                "after optimizer.synchronize()."
+            )
             self._connection.board.fail_on_all_ranks(
                 f"{self._setup.name}: the weights were changed during a batch, when they are not "
-                "the server's. Change them in register_step_post_hook of the wrapped "
-                "optimiser, or on all ranks after optimizer.synchronize()."
+                f"the server's. {'Use allreduce.' if self._setup.is_unchanged else fix}"
             )
 
     def divide_step(self, accumulate: int) -> list[int]:

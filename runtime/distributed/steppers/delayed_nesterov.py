@@ -311,10 +311,11 @@ class DelayedNesterovStepper(Stepper, RoundMethod[ServerDetail]):
             self._seconds, bool(replaced), self._drift is not None and self._drift.needs_rebase
         )
         if is_replaced:
+            fix = "Call optimizer.synchronize() first, and then load the same weights on all ranks."
             self._connection.board.fail_on_all_ranks(
                 f"{self._setup.name}: the weights were replaced between two local steps, which the "
-                "outer momentum would take for progress. Call optimizer.synchronize() first, and "
-                "then load the same weights on all ranks."
+                "outer momentum would take for progress. "
+                + ("Use allreduce." if self._setup.is_unchanged else fix)
             )
         start, self._start = self._start, None
         steps, self._steps = self._steps, 0

@@ -86,7 +86,10 @@ def describe_summary(summary: Mapping[str, Any], means: Mapping[str, float]) -> 
     shown = [activity for activity in ACTIVITIES if activity != "away" or has_absence]
     lines = [f"{summary['reason']}: {describe_step(summary['step'], summary['time_s'], means)}"]
     if not means:
-        lines.append("The script has recorded no loss. Call optimizer.record(loss=loss) for that.")
+        lines.append(
+            "The script has recorded no loss. Call optimizer.record(loss=loss) for that, or with "
+            '--ddp pass --metric "val loss".'
+        )
     lines.append(f"worker{'batches':>10}" + "".join(f"{activity:>15}" for activity in shown))
     for worker in workers:
         times = "".join(f"{worker[f'{activity}_s']:>13,.2f} s" for activity in shown)

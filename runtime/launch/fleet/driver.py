@@ -40,6 +40,7 @@ log = logging.getLogger("offbeat")
 
 TICK_S = 0.025
 FETCH_S = 3600.0  # after the scripts' time to save, for their states and files to arrive
+CAUSE_WAIT_S = 10.0  # for a failed machine to end, after its failure has ended the others
 SLOW_START_S = 120.0  # after which it asks whether the script has a DistributedOptimizer
 GROWING_STEPS = 3  # after which a script has allocated its memory
 MEMORY_S = 0.1  # between two looks at the free memory until then
@@ -128,6 +129,7 @@ class FleetDriver:
         self._display = Display(folder, plan.names)
         self._sites: dict[int, Site] = {}
         self._has_started = self._is_interrupted = self._is_paused = False
+        self._awaits_cause = False  # a machine has ended because of another, which is yet to end
         self._code = 0
         self._failure = ""
         self._kill_s = math.inf  # when the scripts that are stopping have had their time
@@ -320,9 +322,8 @@ class FleetDriver:
             self._code, self._failure = code, f"{name} has failed to save. Its output is in {path}."
             self._display.show_last_output(index)
         # The other ranks of an unchanged script may end before the one whose failure ends them.
-        is_cause = self._code == ComputeError.exit_code and code not in (0, self._code, INTERRUPTED)
-        if is_cause and self._plan.is_unchanged:
-            self._code = 0
+        if self._awaits_cause and code not in (0, self._code, INTERRUPTED):
+            self._code, self._awaits_cause = 0, False
         if self._code or (not code and self._has_started):
             return
         if code:
@@ -343,6 +344,7 @@ class FleetDriver:
                 'DistributedOptimizer. Train in "for batch in optimizer.batches(loader)".'
             )
         self._display.show_last_output(index)
+        self._awaits_cause = self._plan.is_unchanged and code == ComputeError.exit_code
         self._stop(max(code, 1) if code else ConfigError.exit_code)
 
     # -- The end ---------------------------------------------------------------------------------
@@ -352,10 +354,11 @@ class FleetDriver:
 
     def _stop(self, code: int) -> None:
         if not self._code:
-            self._code, self._kill_s = code, time.monotonic() + self._grace_s
+            wait_s = CAUSE_WAIT_S if self._awaits_cause else self._grace_s
+            self._code, self._kill_s = code, time.monotonic() + wait_s
             if self._emulator is not None:
                 self._emulator.stop(has_failed=code != INTERRUPTED)
-            for index in range(len(self.phases)):
+            for index in () if self._awaits_cause else range(len(self.phases)):
                 self.machines.call(index, MachineAgent.terminate)
 
     def _is_over(self) -> bool:
@@ -367,7 +370,10 @@ class FleetDriver:
     def _note_cut_saves(self) -> None:
         """Fail if a script that has trained is about to be killed."""
         pairs = zip(self._plan.names, self.phases, strict=True)
-        if running := ", ".join(name for name, phase in pairs if phase is Phase.JOINED):
+        running = ", ".join(name for name, phase in pairs if phase is Phase.JOINED)
+        if running and self._awaits_cause:
+            self._failure = f"{running} has stopped responding, which has ended all ranks."
+        elif running:
             self._code = StorageError.exit_code if self._code == INTERRUPTED else self._code
             self._display.show_line(
                 f"offbeat: the script of {running} has not ended within {self._grace_s:g} s of "
