@@ -188,6 +188,8 @@ def test_advise_ranks_the_methods_and_leaves_its_study():
         "default rates for cuda",
     ):
         assert text in output
+    assert not Path("history.json").exists()
+    assert len(list(Path("runs").glob("*/runs/*/files/history.json"))) == 10
     data = collect_data([Path("runs/train-advice")])
     colours = {setting["short"]: setting["colour"] for setting in data["settings"]}
     assert {timeline["name"]: timeline["colour"] for timeline in data["timelines"]} == colours
