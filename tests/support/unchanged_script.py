@@ -185,7 +185,7 @@ def train(out, habits):
                 wrapper.require_backward_grad_sync = is_last
             before = [p.detach().clone() for p in model.parameters()]
 
-            def compute_gradient(batch=batch, is_last=is_last, step=step):
+            def compute_gradient(batch=batch, is_last=is_last, step=step, before=before):
                 with nullcontext() if is_last or "flag" in habits else wrapper.no_sync():
                     loss = compute_loss(wrapper, *batch, habits) / accumulate
                 if "ahead" in habits:
