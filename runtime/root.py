@@ -33,12 +33,12 @@ if TYPE_CHECKING:
     from offbeat.runtime.distributed.data.sampler import SharedBatchSampler
     from offbeat.runtime.distributed.optimizer import DistributedOptimizer
     from offbeat.runtime.distributed.place import get_rank, get_world_size
-    from offbeat.runtime.distributed.unchanged.patch import patch_ddp
     from offbeat.runtime.experiment.experiment import Experiment
     from offbeat.runtime.experiment.settings import Evaluate, Stop
     from offbeat.runtime.join.run import join
     from offbeat.runtime.report.studied import StudyResult, study
     from offbeat.runtime.run.weights import weights
+    from offbeat.runtime.unchanged.patch import patch_ddp
     from offbeat.workers.fleet.fleet import Fleet, Outage
     from offbeat.workers.schedules import LRSchedule
     from offbeat.workers.tasks.torch.task import TorchTask
@@ -66,7 +66,7 @@ _EXPORTS = {
     "offbeat.runtime.distributed.data.sampler": ("SharedBatchSampler",),
     "offbeat.runtime.distributed.optimizer": ("DistributedOptimizer",),
     "offbeat.runtime.distributed.place": ("get_rank", "get_world_size"),
-    "offbeat.runtime.distributed.unchanged.patch": ("patch_ddp",),
+    "offbeat.runtime.unchanged.patch": ("patch_ddp",),
     "offbeat.runtime.experiment.experiment": ("Experiment",),
     "offbeat.runtime.join.run": ("join",),
     "offbeat.runtime.report.studied": ("StudyResult", "study"),

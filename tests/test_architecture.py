@@ -70,7 +70,7 @@ LAYERS = (
     "runtime/distributed/stages.py",
     "runtime/distributed/optimizer.py",
     "runtime/distributed/balanced_sampler.py",
-    "runtime/distributed/unchanged/",
+    "runtime/unchanged/",
     "runtime/engines/",
     "runtime/join/",
     "runtime/launch/",

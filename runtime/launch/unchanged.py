@@ -37,11 +37,11 @@ from offbeat.runtime.distributed.peers.group.process_group import BACKEND, LinkG
 from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings
 from offbeat.runtime.distributed.reporting.journal import Joined, journal
 from offbeat.runtime.distributed.torch_internals import replace_process_groups, wrap_attribute
-from offbeat.runtime.distributed.unchanged.patch import get_script, take_over
 from offbeat.runtime.launch.method_options import uses_own_backend
 from offbeat.runtime.launch.script_log import log_failure
 from offbeat.runtime.network.transport.keys import loopback
 from offbeat.runtime.run.printed_metrics import MetricReader
+from offbeat.runtime.unchanged.patch import get_script, take_over
 
 COURIER_KEY, MASTER_KEY = "offbeat/courier", "offbeat/master"  # in the machine's store
 WAIT = timedelta(days=1)  # for the machine's first process, which has its own limit

@@ -5,7 +5,7 @@ from typing import Any, TypeVar
 import torch.distributed as dist
 
 from offbeat.runtime.distributed.comm.collectives import unobserved
-from offbeat.runtime.distributed.unchanged.loaders import LoaderPass
+from offbeat.runtime.unchanged.loaders import LoaderPass
 
 T = TypeVar("T")
 

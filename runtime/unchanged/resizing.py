@@ -23,8 +23,8 @@ from torch.utils.data import BatchSampler, DistributedSampler
 from offbeat.core.errors import ConfigError
 from offbeat.core.logs import log
 from offbeat.runtime.distributed.data.feeds import find_length
-from offbeat.runtime.distributed.unchanged.epochs import EpochEnds, gather_from_all
-from offbeat.runtime.distributed.unchanged.loaders import Indices, LoaderPass
+from offbeat.runtime.unchanged.epochs import EpochEnds, gather_from_all
+from offbeat.runtime.unchanged.loaders import Indices, LoaderPass
 from offbeat.workers.fleet.balance import Balance, Balancer
 from offbeat.workers.fleet.division import divide_step
 

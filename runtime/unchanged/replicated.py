@@ -18,9 +18,9 @@ from offbeat.runtime.distributed.reporting.first_step import StepSize, read_step
 from offbeat.runtime.distributed.settings import MethodArguments
 from offbeat.runtime.distributed.stages import open_replica
 from offbeat.runtime.distributed.steppers.gossip import CARRIED, GossipStepper
-from offbeat.runtime.distributed.unchanged.moments import MomentScale
-from offbeat.runtime.distributed.unchanged.records import ScriptRecords
-from offbeat.runtime.distributed.unchanged.training import Training, WrappedModels
+from offbeat.runtime.unchanged.moments import MomentScale
+from offbeat.runtime.unchanged.records import ScriptRecords
+from offbeat.runtime.unchanged.training import Training, WrappedModels
 
 SCALER_ATTRIBUTES = "found_inf", "grad_scale"  # that GradScaler gives a fused optimiser
 

@@ -25,21 +25,21 @@ from offbeat.runtime.distributed.torch_internals import (
     detach_reducer,
     find_unusual_option,
 )
-from offbeat.runtime.distributed.unchanged.records import ScriptRecords
-from offbeat.runtime.distributed.unchanged.replicated import (
+from offbeat.runtime.experiment.components import make_part
+from offbeat.runtime.experiment.training import is_all_reduce_sgd
+from offbeat.runtime.experiment.unchanged import is_torch_ddp
+from offbeat.runtime.unchanged.records import ScriptRecords
+from offbeat.runtime.unchanged.replicated import (
     AveragedTraining,
     SteppedTraining,
     find_optimizer_obstacle,
 )
-from offbeat.runtime.distributed.unchanged.torch_ddp import (
+from offbeat.runtime.unchanged.torch_ddp import (
     CommHook,
     TorchDDPTraining,
     make_torch_hook,
 )
-from offbeat.runtime.distributed.unchanged.training import Choice, Training, WrappedModels
-from offbeat.runtime.experiment.components import make_part
-from offbeat.runtime.experiment.training import is_all_reduce_sgd
-from offbeat.runtime.experiment.unchanged import is_torch_ddp
+from offbeat.runtime.unchanged.training import Choice, Training, WrappedModels
 
 NO_WRAPPER = (
     "the script trains without DistributedDataParallel, as with FSDP or its own all-reduces"

@@ -10,7 +10,7 @@ from torch import Tensor, nn
 from torch.utils.data import IterableDataset
 
 from offbeat.runtime.distributed.data.feeds import find_length
-from offbeat.runtime.distributed.unchanged.loaders import LoaderPass, LoaderWatch
+from offbeat.runtime.unchanged.loaders import LoaderPass, LoaderWatch
 
 MAX_OVERLAP = 1.5  # the samples of all ranks in an epoch, over those of the data set
 

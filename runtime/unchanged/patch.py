@@ -33,13 +33,13 @@ from offbeat.runtime.distributed.torch_internals import (
     wrap_attribute,
     wrap_ddp_forward,
 )
-from offbeat.runtime.distributed.unchanged.records import ScriptRecords
-from offbeat.runtime.distributed.unchanged.script import UnchangedScript
-from offbeat.runtime.distributed.unchanged.takeover import Takeover
-from offbeat.runtime.distributed.unchanged.training import Choice
 from offbeat.runtime.experiment.components import make_part
 from offbeat.runtime.experiment.fitting import DEFAULT_TOPOLOGY, get_own_topology, needs_topology
 from offbeat.runtime.experiment.unchanged import check_method, parse_balance
+from offbeat.runtime.unchanged.records import ScriptRecords
+from offbeat.runtime.unchanged.script import UnchangedScript
+from offbeat.runtime.unchanged.takeover import Takeover
+from offbeat.runtime.unchanged.training import Choice
 from offbeat.topologies.convert import TopologyLike
 
 _scripts: list[UnchangedScript] = []  # the one that the seams call

@@ -26,18 +26,18 @@ from offbeat.runtime.distributed.comm.collectives import reading_calls, unobserv
 from offbeat.runtime.distributed.model.optimizer_set import has_gradient
 from offbeat.runtime.distributed.reporting.first_step import StepSize, announce
 from offbeat.runtime.distributed.torch_internals import call_after_backward, list_tensors
-from offbeat.runtime.distributed.unchanged.epochs import EpochEnds
-from offbeat.runtime.distributed.unchanged.loaders import LoaderWatch
-from offbeat.runtime.distributed.unchanged.resize_checks import (
+from offbeat.runtime.emulation.batches import BatchPacer
+from offbeat.runtime.unchanged.epochs import EpochEnds
+from offbeat.runtime.unchanged.loaders import LoaderWatch
+from offbeat.runtime.unchanged.resize_checks import (
     describe_unequal_call,
     find_resize_obstacle,
     is_divided_by_all_tokens,
     is_partition,
 )
-from offbeat.runtime.distributed.unchanged.resizing import BatchResizer
-from offbeat.runtime.distributed.unchanged.takeover import NO_WRAPPER, Takeover
-from offbeat.runtime.distributed.unchanged.training import Training
-from offbeat.runtime.emulation.batches import BatchPacer
+from offbeat.runtime.unchanged.resizing import BatchResizer
+from offbeat.runtime.unchanged.takeover import NO_WRAPPER, Takeover
+from offbeat.runtime.unchanged.training import Training
 
 T = TypeVar("T")
 

@@ -38,13 +38,13 @@ from offbeat.runtime.distributed.reporting.journal import journal
 from offbeat.runtime.distributed.reporting.progress import Progress
 from offbeat.runtime.distributed.reporting.run_log import describe_loop
 from offbeat.runtime.distributed.settings import MethodArguments, Setup, make_setup
-from offbeat.runtime.distributed.unchanged.records import ScriptRecords
-from offbeat.runtime.distributed.unchanged.training import Training, WrappedModels
 from offbeat.runtime.distributed.variables import STOP_AFTER_S
 from offbeat.runtime.emulation.batches import Averaging, BatchPacer, WorkCosts
 from offbeat.runtime.emulation.ddp import DDPRing, HookCosts
 from offbeat.runtime.emulation.protocol import Message, to_ns
 from offbeat.runtime.messaging.effects import Send
+from offbeat.runtime.unchanged.records import ScriptRecords
+from offbeat.runtime.unchanged.training import Training, WrappedModels
 
 CommHook = Callable[[Any, dist.GradBucket], torch.futures.Future[Tensor]]
 
