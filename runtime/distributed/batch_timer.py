@@ -83,7 +83,7 @@ class BatchTimer:
         """Do nothing, for the same reason."""
 
 
-class StepTimer(BatchTimer):
+class UnchangedTimer(BatchTimer):
     """Times an unchanged script, whose hooks come around each forward and backward pass.
 
     A share is then all passes of one optimiser step. Its gap has that step and the loader's next

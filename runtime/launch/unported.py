@@ -4,10 +4,10 @@ import sys
 from pathlib import Path
 from typing import Any
 
-import torch
 from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
 
 from offbeat.core.errors import ConfigError
+from offbeat.runtime.distributed.model.optimizer_set import has_gradient
 from offbeat.runtime.distributed.peers.disk.attempts import FINAL_CODE, write_line
 from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings
 from offbeat.runtime.distributed.place import before_wrapping
@@ -20,12 +20,6 @@ PROBLEM = (
 )
 
 
-def _has_gradient(optimizer: Optimizer) -> bool:
-    """Return False for a step that only creates the state, as in torch.distributed.checkpoint."""
-    gradients = [p.grad for group in optimizer.param_groups for p in group["params"]]
-    return any(g is not None and (g.layout != torch.strided or g.any()) for g in gradients)
-
-
 def stop_if_unported(launch: LaunchSettings) -> None:
     """Watch the steps of all torch optimisers, until the script in ``sys.argv`` wraps one."""
     script, option = sys.argv[0], "--script"
@@ -35,7 +29,7 @@ def stop_if_unported(launch: LaunchSettings) -> None:
 
     def check_step(optimizer: Optimizer, arguments: tuple[Any, ...], named: dict[str, Any]) -> None:
         has_closure = any(map(callable, [*arguments[1:], *named.values()]))
-        if not (has_closure or _has_gradient(optimizer)):
+        if not (has_closure or has_gradient(optimizer)):
             return
         if launch.timing is not None:
             from offbeat.runtime.distributed.peers.fleet.timed import end_early

@@ -71,8 +71,9 @@ class BatchResizer:
             return
         self._is_training_at_start = all(module.training for module in self._model.children())
         batches, loader = new.loader.batch_sampler, new.loader
-        is_known = type(batches) is BatchSampler and type(batches.sampler) is DistributedSampler
-        if is_known and self._is_training_at_start and self._began_training == {True}:
+        if type(batches) is not BatchSampler or type(batches.sampler) is not DistributedSampler:
+            return
+        if self._is_training_at_start and self._began_training == {True}:
             ahead = loader.num_workers * (loader.prefetch_factor or 0) + 1
             count = self._round_to_steps(ahead) + self._step_batches
             ranks = range(dist.get_world_size())

@@ -13,7 +13,7 @@ from offbeat.runtime.calibration import rates
 from offbeat.runtime.calibration.output import write_fleet
 from offbeat.runtime.calibration.script_fleet import build_fleet_table, summarize_machine
 from offbeat.runtime.distributed import batch_timer
-from offbeat.runtime.distributed.batch_timer import ShareTime, StepTimer
+from offbeat.runtime.distributed.batch_timer import ShareTime, UnchangedTimer
 from offbeat.runtime.distributed.peers.fleet.timed import ModelOpened, ScriptEnded, ShareTimed
 from offbeat.runtime.emulation.fleets import check_can_finish, parse_fleet
 from offbeat.workers.fleet.rates import Rates
@@ -54,7 +54,7 @@ def test_an_unchanged_script_is_charged_its_loader_and_its_step_but_no_waits(mon
     monkeypatch.setattr(
         batch_timer, "register_optimizer_step_post_hook", optimizer.register_step_post_hook
     )
-    timer = StepTimer(
+    timer = UnchangedTimer(
         before_share=lambda: None,
         after_share=lambda share: entries.append(ShareTimed(share)),
         wait_for_device=lambda: None,

@@ -18,7 +18,7 @@ import msgspec
 import psutil
 import torch
 
-from offbeat.runtime.distributed.batch_timer import BatchTimer, ShareTime, StepTimer
+from offbeat.runtime.distributed.batch_timer import BatchTimer, ShareTime, UnchangedTimer
 from offbeat.runtime.distributed.comm.transport import wait_for_stream
 from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings
 from offbeat.runtime.distributed.settings import Setup
@@ -161,5 +161,5 @@ def make_timer(
     before_share = partial(recorder.prepare_share, launch, model)
     after_share = partial(recorder.add_share, launch)
     if launch.is_unchanged:
-        return StepTimer(before_share, after_share, wait_for_device, read_collective_s)
+        return UnchangedTimer(before_share, after_share, wait_for_device, read_collective_s)
     return BatchTimer(before_share, after_share, wait_for_device)
