@@ -1,10 +1,13 @@
 """Compiles a loop with numba, which caches it beside its source or in the user's cache folder."""
 
+import builtins
 import logging
 import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager
+from importlib import import_module
 from pathlib import Path
+from types import ModuleType
 from typing import Any
 
 from offbeat.core import system
@@ -13,6 +16,21 @@ LOCK_TIMEOUT_S = 120
 POLL_S = 0.05
 
 log = logging.getLogger("offbeat.fast_paths")
+
+
+def import_numba() -> ModuleType:
+    """Import numba, which otherwise fails if a script has replaced ``print`` to silence a rank."""
+    own = builtins.print
+
+    def print_as_script(*values: Any, **options: Any) -> None:
+        own(*values, **options)
+
+    print_as_script.__module__, print_as_script.__name__ = "builtins", "print"
+    builtins.print = print_as_script
+    try:
+        return import_module("numba")
+    finally:
+        builtins.print = own
 
 
 def compile_loop(

@@ -12,7 +12,7 @@ from typing import Any, Literal, NamedTuple
 import numpy as np
 
 from offbeat.core.fast_paths import is_reference_path_forced, use_fast_path
-from offbeat.core.jit import compile_loop
+from offbeat.core.jit import compile_loop, import_numba
 
 __all__: list[str] = []
 
@@ -87,8 +87,7 @@ def find_decoder(family: Family, out: Any, scales: Any, weight: float | None) ->
 
 def _compile_by_name(name: str) -> Loop | None:
     try:
-        import numba
-
+        numba = import_numba()
         from offbeat.algorithms.compression import kernels
     except (ImportError, OSError) as error:  # as when numba is older than NumPy, or LLVM is missing
         if not _loaded:

@@ -356,6 +356,18 @@ def test_short_rows_do_not_import_numba_and_long_ones_do_without_it():
 
 
 @pytest.mark.wide
+def test_the_loops_load_in_a_script_that_has_replaced_print():
+    before = """
+import builtins
+show = print
+builtins.print = lambda *values, **options: show("own", *values, **options)
+"""
+    result = run_script(before)
+    assert result.stdout.startswith("own [")
+    assert "numba" not in result.stderr
+
+
+@pytest.mark.wide
 def test_the_loops_are_cached_and_a_damaged_cache_is_ignored(tmp_path):
     hits = [run_script(NUMBA_CACHE_DIR=str(tmp_path)).stdout.strip() for _ in range(2)]
     for path in tmp_path.rglob("*.nbc"):
