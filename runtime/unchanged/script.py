@@ -237,10 +237,8 @@ class UnchangedScript:
         if not takeover.takes_steps or not takeover.has_wrappers:
             return self._step_itself(step, optimizer, given, named)
         if len(given) > 1 or named.keys() - {"closure"}:
-            raise ConfigError(
-                f"{takeover.name} cannot take over, because the script passes arguments to "
-                "optimizer.step(). Use allreduce."
-            )
+            problem = "the script passes arguments to optimizer.step()"
+            raise takeover.make_refusal(problem, "allreduce")
         with torch.enable_grad():
             loss = None if closure is None else closure()
         if self._phase is Phase.BETWEEN_STEPS:
@@ -250,10 +248,8 @@ class UnchangedScript:
                 return loss
             self._begin_batch(is_averaged=False)
         if optimizer not in self._training.optimizers:
-            raise ConfigError(
-                f"{takeover.name} cannot take over, because two of the script's optimisers have "
-                "the same parameters, or one is created within a step. Use allreduce."
-            )
+            problem = "two optimisers have the same parameters, or one is created within a step"
+            raise takeover.make_refusal(problem, "allreduce")
         self._take_step(self._training.step, optimizer)
         return loss
 

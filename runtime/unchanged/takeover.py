@@ -87,7 +87,16 @@ class Takeover:
         """Raise ConfigError for what only "ddp" can run. With that method, only record it."""
         self.records.details["needs_ddp"] = self.records.details["needs_ddp"] or problem
         if not self.is_ddp:
-            raise ConfigError(f"{self.name} cannot take over, because {problem}. Use ddp.")
+            raise self.make_refusal(problem, "ddp")
+
+    def make_refusal(self, problem: str, method: str) -> ConfigError:
+        """Return the error for a script that needs another ``method``."""
+        if self.launch is not None and self.launch.timing is not None:
+            return ConfigError(
+                f"calibrate cannot time the script's steps alone, because {problem}. Describe the "
+                f'fleet yourself, as in "4 50ms bandwidth=1Gbit/s", and train with {method}.'
+            )
+        return ConfigError(f"{self.name} cannot take over, because {problem}. Use {method}.")
 
     # -- Wrappers ----------------------------------------------------------------------------------
 
@@ -262,7 +271,7 @@ class Takeover:
         if not self.takes_steps:
             return AveragedTraining(model, optimizers, arguments, group, records, first_step)
         if problem := find_optimizer_obstacle(optimizers, model):
-            raise ConfigError(f"{self.name} cannot take over, because {problem}. Use allreduce.")
+            raise self.make_refusal(problem, "allreduce")
         return SteppedTraining(model, optimizers, arguments, group, records, first_step)
 
     def close(self) -> None:
