@@ -38,10 +38,6 @@ def _for_host_file(text: str, least: float | None = None) -> Any:
 
 
 def launch(
-    ddp: Annotated[
-        str | None,
-        typer.Option(help="An unchanged script for torchrun: train.py, or a module's name."),
-    ] = None,
     script: Annotated[
         Path | None, typer.Option(help="A script with DistributedOptimizer or offbeat.join.")
     ] = None,
@@ -55,6 +51,10 @@ def launch(
     arguments: Annotated[
         list[str] | None,
         typer.Argument(help="The script's arguments, after --. {address} becomes the address."),
+    ] = None,
+    ddp: Annotated[
+        str | None,
+        typer.Option(help="An unchanged script for torchrun: train.py, or a module's name."),
     ] = None,
     fleet: Annotated[
         str | None,
