@@ -9,7 +9,7 @@ import re
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
-REVISION = 9  # up to 3 it is the checkpoint format: 1 and 3 are the two 0.1 releases
+REVISION = 10  # up to 3 it is the checkpoint format: 1 and 3 are the two 0.1 releases
 FIRST_REVISION = 1
 FIRST_MEASURING_REVISION = 9  # before it, the presets had only rate=fixed
 LAST_UNRECORDED_REVISION = 3
