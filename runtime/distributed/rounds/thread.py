@@ -10,6 +10,7 @@ import math
 import threading
 from collections.abc import Sequence
 from contextlib import AbstractContextManager, ExitStack
+from enum import Enum, auto
 from typing import Protocol
 
 from offbeat.core import clock
@@ -24,6 +25,14 @@ from offbeat.runtime.distributed.rounds.notes import FinishedRound, RoundNote
 from offbeat.runtime.distributed.rounds.updates import RoundTimes, Updates
 
 log = logging.getLogger("offbeat")
+
+
+class Turn(Enum):
+    """When a replica without an update joins the next round."""
+
+    NOW = auto()
+    AT_DEADLINE = auto()
+    WAIT = auto()  # until it has an update, or something else changes
 
 
 class RoundExchange(Protocol):
@@ -61,8 +70,8 @@ class RoundExchange(Protocol):
     def requested_s(self) -> float:
         """Since when another replica may have been waiting for the next round; inf if none is."""
 
-    def find_forced_turn_s(self, now_s: float, deadline_s: float) -> float | None:
-        """Return when to join without an update, as in a meeting; None to follow the deadline."""
+    def choose_turn(self, now_s: float, deadline_s: float) -> Turn | float:
+        """Return when to join the next round without an update, as a ``Turn`` or as a time."""
 
     def count_handovers(self, sendable: int) -> int:
         """Return how many handovers to send now, if the method allows ``sendable``."""
@@ -189,8 +198,12 @@ class RoundThread:
             return math.inf
         if self._mailbox.handovers:
             return now_s
-        forced_s = exchange.find_forced_turn_s(now_s, self._find_listening_s())
-        return self._find_deadline_s(exchange.requested_s) if forced_s is None else forced_s
+        turn = exchange.choose_turn(now_s, self._find_listening_s())
+        if turn is Turn.AT_DEADLINE:
+            return self._find_deadline_s(exchange.requested_s)
+        if turn is Turn.WAIT:
+            return math.inf
+        return now_s if turn is Turn.NOW else turn
 
     def _finish_round(self, now_s: float) -> None:
         with self._mailbox.changed:

@@ -1,8 +1,12 @@
-"""The round thread's exchange under torchrun.
+"""Carries a rank's rounds under torchrun, as blocking collectives on the round thread.
 
-A rank joins a round without an update only if some rank has *requested* that round through the
-store, or if rounds are known to be running without it. So nothing is sent while all scripts
-evaluate. Each rank of an island exchanges its own shard, and its first rank decides for all.
+A rank with an update joins the next round at once. Without one, it joins only if some rank has
+*requested* that round through the store, or if rounds are known to be running without it. So
+nothing is sent while all scripts evaluate.
+
+Two threads use this file. The script's thread owns ``ScriptPlace``, and the round thread owns
+``StoreExchange``. An *island* is the ranks that hold one replica together. Each of them exchanges
+its own shard, and the island's leader decides for all when a round begins and what is in it.
 """
 
 import math
@@ -10,6 +14,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from enum import Enum, auto
 from typing import Any
 
 import torch
@@ -22,40 +27,64 @@ from offbeat.runtime.distributed.checks.digests import Digest
 from offbeat.runtime.distributed.comm import groups
 from offbeat.runtime.distributed.rounds.mailbox import Handover, RoundMailbox, Step
 from offbeat.runtime.distributed.rounds.notes import FinishedRound, RoundNote
+from offbeat.runtime.distributed.rounds.thread import Turn
 from offbeat.runtime.distributed.rounds.updates import RoundTimes, Updates
 from offbeat.runtime.distributed.torchrun.gloo_rounds import GlooResult, GlooRounds, RankNote
 
 MIN_POLL_S, MAX_POLL_S = 0.002, 0.1
 # Ranks are at most two rounds apart, so an old request cannot overwrite a newer one.
 REQUEST_KEYS = [f"request/{slot}" for slot in range(4)]
-STOP = -1  # in place of a number of handovers
+STOP = -1  # a leader announces this in place of a number of handovers, to end its followers
+
+
+class ScriptPhase(Enum):
+    """What the script is doing, which decides when its thread joins a round without an update."""
+
+    LOCK_STEP = auto()  # never: every round waits for every rank
+    ON_CLOCK = auto()  # at the round's deadline
+    MEETING = auto()  # as soon as the round is due or requested
+    STOPPED = auto()  # the optimiser is closed, and the thread ends after its current round
+
+
+class Role(Enum):
+    """A rank's part in its island."""
+
+    ALONE = auto()
+    LEADER = auto()
+    FOLLOWER = auto()
 
 
 @dataclass
 class ScriptPlace:
-    """Where a rank's script is. Like the mailbox, it is under the mailbox's lock.
+    """What a rank's script tells its round thread. The mailbox's lock guards it.
+
+    The script's thread writes it. The round thread only fills ``met_errors``, takes the ``digest``,
+    clears ``is_urgent`` and raises ``requested``.
 
     Attributes:
-        get_step: Returns its step of the run.
-        follows_clock: Whether rounds have deadlines. Otherwise they wait for every rank.
-        due_rounds: In a meeting, those that all ranks must have ended; else None.
-        has_met: Whether it has handed over nothing since all ranks met.
-        met_errors: The rounding errors of that meeting, if rounds have followed.
-        digest: One of the model, to send with the next round.
-        is_urgent: Whether it wants late ranks to join the rounds that its handovers need.
-        requested: The rounds that it has asked them for.
-        is_stopped: Whether it has closed the optimiser.
+        get_step: Returns the script's step of the run.
+        phase: What the script is doing.
+        due_rounds: In a meeting, the number of rounds that all ranks must have ended.
+        has_met: Whether the script has handed over nothing since all ranks met.
+        met_errors: The compression's rounding errors at that meeting, if rounds have followed.
+        digest: A digest of the model, to send with the next round.
+        is_urgent: Whether the script wants late ranks to join the rounds that its handovers need.
+        requested: The number of rounds that this rank has asked the others for.
     """
 
     get_step: Callable[[], int]
-    follows_clock: bool = False
-    due_rounds: int | None = None
+    phase: ScriptPhase = ScriptPhase.LOCK_STEP
+    due_rounds: int = 0
     has_met: bool = True
     met_errors: list[Any] | None = None
     digest: Digest | None = None
     is_urgent: bool = False
     requested: int = 0
-    is_stopped: bool = False
+
+    def enter(self, phase: ScriptPhase) -> None:
+        """Change the phase, unless the script has stopped."""
+        if self.phase is not ScriptPhase.STOPPED:
+            self.phase = phase
 
     def request_rounds(self, store: dist.Store, rounds: int) -> None:
         """Ask the other ranks' threads to take part until that many ``rounds`` have ended."""
@@ -66,14 +95,14 @@ class ScriptPlace:
 
 
 class IslandThreads:
-    """Connects the round threads of one island by ``gloo``, whose first rank ``leads``."""
+    """Connects the round threads of one island by the process group ``gloo``."""
 
     def __init__(self, gloo: Any, leads: bool) -> None:
         self._gloo = gloo
-        self.leads = leads
+        self.role = Role.LEADER if leads else Role.FOLLOWER
 
     def share(self, number: int) -> int:
-        """Return the first rank's ``number``."""
+        """Return the leader's ``number``."""
         shared = torch.tensor([number], device="cpu")
         self._gloo.broadcast(shared, 0).wait()
         return int(shared)
@@ -85,14 +114,14 @@ class IslandThreads:
 
 
 class StoreExchange:
-    """A ``RoundExchange`` of blocking collectives.
+    """The ``RoundExchange`` under torchrun, which decides when to join a round, and runs it.
 
     Args:
-        mailbox: That of the thread.
-        script: Where the script is.
+        mailbox: Holds the script's updates, and the results of the rounds.
+        script: What the script is doing.
         updates: Chooses the layout of each round.
         gloo: Runs the rounds.
-        store: Has the requests.
+        store: Holds all ranks' requests for rounds.
         island: The other threads of this rank's replica, if it has several ranks.
         on_round: Receives the notes of each round, and this rank's bytes in it.
         on_full: Called while other ranks wait because the mailbox is full.
@@ -119,11 +148,11 @@ class StoreExchange:
         self._island = island
         self._on_round = on_round
         self._on_full = on_full
-        self._is_follower = island is not None and not island.leads
-        self._leaders_count: int | None = None  # of handovers in the next round
-        self._requester_step: int | None = None  # of the run, on a rank that waits for that round
-        self._idle_s = -math.inf  # when it last saw that no rank did
-        self._seen: object = None  # the script's state when the thread last looked
+        self._role = Role.ALONE if island is None else island.role
+        self._leaders_count: int | None = None  # the handovers announced for the next round
+        self._requester_step: int | None = None  # the run step of a rank that waits for that round
+        self._unrequested_s = -math.inf  # when the store last showed no such rank
+        self._seen_script: object = None  # ``_describe_script()`` at the last poll
         self._result: GlooResult | None = None
         self._messages: dict[int, NDArray] = {}  # of that round, by sender
 
@@ -137,12 +166,13 @@ class StoreExchange:
                 self._island.disconnect()
 
     def is_over(self, now_s: float) -> bool:
-        if self._is_follower:
+        if self._role is Role.FOLLOWER:
             return self._leaders_count == STOP
-        is_over = self._script.is_stopped and not self._mailbox.is_sending
-        if is_over and self._island is not None:
+        if self._script.phase is not ScriptPhase.STOPPED or self._mailbox.is_sending:
+            return False
+        if self._role is Role.LEADER:
             self._share_with_island(STOP)
-        return is_over
+        return True
 
     def _share_with_island(self, count: int) -> int:
         assert self._island is not None
@@ -152,55 +182,53 @@ class StoreExchange:
     # -- Waiting for the turn --------------------------------------------------------------------
 
     def _describe_script(self) -> object:
+        """Return a value that changes whenever the script gives the thread something to do."""
         script, early = self._script, self._mailbox.early
-        ready = 0 if early is None else early.ready
-        return len(self._mailbox.handovers), ready, script.due_rounds, script.is_stopped
-
-    def _is_listening(self, now_s: float, deadline_s: float) -> bool:
-        """Return whether a request would matter now. Only then does it ask the store."""
-        if self._is_follower or self._mailbox.handovers or self._mailbox.is_sending:
-            return False
-        if self._script.due_rounds is not None:
-            return self._mailbox.rounds >= self._script.due_rounds
-        return self._script.follows_clock and not now_s < deadline_s < math.inf
+        ready_buckets = 0 if early is None else early.ready
+        return len(self._mailbox.handovers), ready_buckets, script.phase, script.due_rounds
 
     def sleep(self, seconds: float, deadline_s: float) -> None:
         now_s = time.monotonic()
         with self._mailbox.changed:
-            is_ending = self._leaders_count == STOP or self._script.is_stopped
-            if self._seen == self._describe_script() and not is_ending:
-                self._mailbox.changed.wait(min(seconds, self.choose_pause_s(now_s, deadline_s)))
+            is_ending = self._leaders_count == STOP or self._script.phase is ScriptPhase.STOPPED
+            if self._seen_script == self._describe_script() and not is_ending:
+                self._mailbox.changed.wait(min(seconds, self._choose_pause_s(now_s, deadline_s)))
 
-    def choose_pause_s(self, now_s: float, deadline_s: float) -> float:
-        """Return the time until it asks the store, which grows while no round runs."""
-        script = self._script
-        if script.due_rounds is None and not (script.follows_clock and deadline_s < math.inf):
-            return MAX_POLL_S
-        if script.due_rounds is None and now_s < deadline_s:
-            return deadline_s - now_s
+    def _choose_pause_s(self, now_s: float, deadline_s: float) -> float:
+        """Return the time until the thread next reads the store. It grows while no round runs."""
+        if self._script.phase is not ScriptPhase.MEETING:
+            if self._script.phase is not ScriptPhase.ON_CLOCK or deadline_s == math.inf:
+                return MAX_POLL_S
+            if now_s < deadline_s:
+                return deadline_s - now_s
         return min(max((now_s - self._mailbox.ended_s) / 20, MIN_POLL_S), MAX_POLL_S)
 
     def poll(self, now_s: float, deadline_s: float) -> bool:
         if self._result is not None:
             return True
-        if self._is_follower and self._leaders_count is None:
-            self._leaders_count = self._share_with_island(0)
-        self._seen = self._describe_script()
-        may_join_early = self._has_step_deadline(deadline_s)
-        if self._is_listening(now_s, deadline_s) and not may_join_early:
+        if self._role is Role.FOLLOWER and self._leaders_count is None:
+            self._leaders_count = self._share_with_island(0)  # blocks until the leader's turn
+        self._seen_script = self._describe_script()
+        if self._would_request_matter(now_s, deadline_s):
             self._requester_step = self._read_request()
             if self._requester_step is None:
-                self._idle_s = now_s
+                self._unrequested_s = now_s
         return False
 
-    def _has_step_deadline(self, deadline_s: float) -> bool:
-        """Return whether it joins at this deadline also without a request, so need not look."""
-        mailbox = self._mailbox
-        if self._script.due_rounds is not None or mailbox.is_full or deadline_s == math.inf:
+    def _would_request_matter(self, now_s: float, deadline_s: float) -> bool:
+        """Return whether another rank's request could make this one join a round now."""
+        mailbox, phase = self._mailbox, self._script.phase
+        if self._role is Role.FOLLOWER or mailbox.handovers or mailbox.is_sending:
             return False
-        with mailbox.changed:
+        if phase is ScriptPhase.MEETING:
+            return mailbox.rounds >= self._script.due_rounds
+        if phase is not ScriptPhase.ON_CLOCK or now_s < deadline_s < math.inf:
+            return False
+        if mailbox.is_full or deadline_s == math.inf:
+            return True
+        with mailbox.changed:  # some methods join at their deadline also without a request
             times = RoundTimes(mailbox.ended_s, math.inf, mailbox.batch_began_s, self.joins_early)
-            return self._updates.find_deadline_s(times) < math.inf
+            return self._updates.find_deadline_s(times) == math.inf
 
     def _read_request(self) -> int | None:
         """Return the run step of a rank that waits for the next round; None if none does."""
@@ -212,33 +240,35 @@ class StoreExchange:
 
     @property
     def is_ready(self) -> bool:
-        if not self._is_follower:
-            return not self._script.is_stopped
-        count = self._leaders_count
-        if count is None or count == STOP:
+        is_stopped = self._script.phase is ScriptPhase.STOPPED
+        if self._role is not Role.FOLLOWER:
+            return not is_stopped
+        if self._leaders_count is None or self._leaders_count == STOP:
             return False
-        return len(self._mailbox.handovers) >= count or self._script.is_stopped
+        return is_stopped or len(self._mailbox.handovers) >= self._leaders_count
 
     @property
     def requested_s(self) -> float:
-        return math.inf if self._requester_step is None else self._idle_s
+        return math.inf if self._requester_step is None else self._unrequested_s
 
-    def find_forced_turn_s(self, now_s: float, deadline_s: float) -> float | None:
+    def choose_turn(self, now_s: float, deadline_s: float) -> Turn:
         mailbox, script, requester_step = self._mailbox, self._script, self._requester_step
-        if self._is_follower:
-            return now_s
-        if script.due_rounds is not None:
+        if self._role is Role.FOLLOWER:  # its leader has begun the round
+            return Turn.NOW
+        if script.phase is ScriptPhase.MEETING:
             is_due = requester_step is not None or mailbox.rounds < script.due_rounds
-            return now_s if is_due else math.inf
-        if not script.follows_clock:
-            return math.inf
-        if not (mailbox.is_full or deadline_s == math.inf):
-            return None
-        if mailbox.is_full and requester_step is not None:
+            return Turn.NOW if is_due else Turn.WAIT
+        if script.phase is not ScriptPhase.ON_CLOCK:
+            return Turn.WAIT
+        if not mailbox.is_full and deadline_s < math.inf:
+            return Turn.AT_DEADLINE
+        if requester_step is None:
+            return Turn.WAIT
+        if mailbox.is_full:
             self._on_full()
-        # It joins all the same if its script may be waiting for the requester.
-        is_ahead = requester_step is not None and requester_step < script.get_step()
-        return now_s if is_ahead and mailbox.batch_began_s is None else math.inf
+        # Between two batches, this script may itself be waiting for a requester that is behind.
+        may_deadlock = requester_step < script.get_step() and mailbox.batch_began_s is None
+        return Turn.NOW if may_deadlock else Turn.WAIT
 
     # -- A round ---------------------------------------------------------------------------------
 
@@ -260,15 +290,16 @@ class StoreExchange:
         note: RoundNote,
     ) -> None:
         message = None
-        if isinstance(values, dict):  # all get the same, since gossip uses the process group
+        if isinstance(values, dict):  # messages by receiver, which are all the same here
             message, values = values[0], None
         if self._script.is_urgent:  # its update may have to wait for its turn
             self._script.request_rounds(self._store, self._mailbox.rounds + 1)
-        if self._island is not None and not self._is_follower:
+        if self._role is Role.LEADER:
             self._share_with_island(len(handovers))
         with self._mailbox.changed:
-            own, self._script.digest = RankNote(note, self._script.digest), None
-        edits = {index: one for handover in handovers for index, one in handover.edits.items()}
+            own = RankNote(note, self._script.digest)
+            self._script.digest = None
+        edits = {index: edit for handover in handovers for index, edit in handover.edits.items()}
         layout = self._updates.choose_layout(self._mailbox.rounds)
         own.nbytes = 0 if message is None else len(message)
         result = self._gloo.run_round(layout, values, own, edits)
@@ -279,9 +310,9 @@ class StoreExchange:
 
     def take_round(self, now_s: float) -> FinishedRound:
         assert self._result is not None
-        (mean, notes, edits, sent_bytes), self._result = self._result, None
-        self._leaders_count = self._requester_step = None
-        self._idle_s = -math.inf
+        mean, notes, edits, sent_bytes = self._result
+        self._result = self._leaders_count = self._requester_step = None
+        self._unrequested_s = -math.inf
         self._on_round(notes, sent_bytes)
         updates = dict(enumerate(note.update for note in notes))
         messages, self._messages = self._messages, {}
@@ -290,7 +321,8 @@ class StoreExchange:
         )
 
     def store_step(self, step: Step | None) -> None:
-        self._script.is_urgent &= bool(self._mailbox.handovers)
+        if not self._mailbox.handovers:
+            self._script.is_urgent = False
         if step is not None:
             mean = None if step.mean is None else torch.as_tensor(step.mean)
             self._mailbox.outcomes.append(Step(mean, step.detail))

@@ -39,6 +39,7 @@ from offbeat.runtime.distributed.torchrun.exchange import (
     MAX_POLL_S,
     REQUEST_KEYS,
     IslandThreads,
+    ScriptPhase,
     ScriptPlace,
     StoreExchange,
 )
@@ -97,6 +98,7 @@ class StoreRounds:
         self.meetings = StoreMeetings(self, connection)
         self.free_s = time.monotonic()
         self.version = 0
+        self.training_phase = ScriptPhase.LOCK_STEP  # the script's phase between meetings
         mean_bytes = parameters.dim * parameters.dtype.itemsize // setup.fragments
         mean_bytes *= 2 if setup.corrects_drift else 1
         limit = choose_queue_limit(mean_bytes, int(os.environ.get("LOCAL_WORLD_SIZE", 1)))
@@ -161,11 +163,14 @@ class StoreRounds:
             return self.mailbox.next_round + len(self.mailbox.handovers) - self.mailbox.sent
 
     def follow_clock(self, follows: bool) -> None:
-        self.script.follows_clock = follows
+        self.training_phase = ScriptPhase.ON_CLOCK if follows else ScriptPhase.LOCK_STEP
+        if self.script.phase is not ScriptPhase.MEETING:
+            self.script.enter(self.training_phase)
         self.free_s = time.monotonic()
 
     def count_samples(self, own: int) -> int:
-        return int(self.processes.find_maxima(own if self.script.follows_clock else 0)[0])
+        is_weighted = self.training_phase is ScriptPhase.ON_CLOCK
+        return int(self.processes.find_maxima(own if is_weighted else 0)[0])
 
     def expect_batch(self, has_batch: bool) -> None:
         self.mailbox.batch_began_s = time.monotonic() if has_batch else None
@@ -183,7 +188,7 @@ class StoreRounds:
             script.has_met, script.met_errors = False, None
             needed, own_rounds = self.updates.count_needed_rounds(mailbox), mailbox.next_round + 1
             mailbox.changed.notify_all()
-        return needed if script.follows_clock else own_rounds
+        return needed if self.training_phase is ScriptPhase.ON_CLOCK else own_rounds
 
     def hurry(self) -> None:
         mailbox = self.mailbox
@@ -301,8 +306,9 @@ class StoreMeetings:
         self._connection = connection
         self._ranks = connection.ranks
 
-    def _set_due_rounds(self, rounds: int | None) -> None:
+    def _set_due_rounds(self, rounds: int) -> None:
         with self._rounds.mailbox.changed:
+            self._rounds.script.enter(ScriptPhase.MEETING)
             self._rounds.script.due_rounds = rounds
             self._rounds.mailbox.changed.notify_all()
 
@@ -327,7 +333,8 @@ class StoreMeetings:
             self._rounds.wait(lambda: mailbox.rounds >= rounds)
             self._rounds.exchange.store_step(self._rounds.updates.take_held())
             mailbox.ended_s = time.monotonic()
-            script.due_rounds = script.met_errors = script.digest = None
+            script.enter(self._rounds.training_phase)
+            script.met_errors = script.digest = None
             script.has_met = True
         self._rounds.catch_up()
         self._connection.board.publish()
@@ -347,7 +354,7 @@ def _stop_thread(
     if not thread.is_alive:
         return
     with mailbox.changed:
-        script.is_stopped = True
+        script.enter(ScriptPhase.STOPPED)
         mailbox.changed.notify_all()
         if mailbox.is_sending:
             script.request_rounds(store, mailbox.rounds + 1)

@@ -86,7 +86,7 @@ def connect_by_store(simulation, replicas, transfer_s):
     store = Store(simulation, 1e-4)
     store._values = dict.fromkeys(store_exchange.REQUEST_KEYS, b"0 0")
     for replica, gloo in zip(replicas, Gloo.connect(simulation, N, transfer_s), strict=True):
-        place = store_exchange.ScriptPlace(lambda: 0, follows_clock=True)
+        place = store_exchange.ScriptPlace(lambda: 0, store_exchange.ScriptPhase.ON_CLOCK)
         parts = replica.mailbox, place, replica.updates, gloo, store, None
         exchange = store_exchange.StoreExchange(*parts, on_round=Mock(), on_full=Mock())
         yield exchange, replica.mailbox.handovers.append, partial(place.request_rounds, store)

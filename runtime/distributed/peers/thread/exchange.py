@@ -37,6 +37,7 @@ from offbeat.runtime.distributed.rounds.graph_messages import GOSSIP
 from offbeat.runtime.distributed.rounds.graph_updates import CallMismatch, GraphUpdates
 from offbeat.runtime.distributed.rounds.mailbox import Handover, Step
 from offbeat.runtime.distributed.rounds.notes import FinishedRound, RoundNote
+from offbeat.runtime.distributed.rounds.thread import Turn
 from offbeat.runtime.emulation.machine import EmulatedMachine
 from offbeat.runtime.gossip.live.messages import Envelope
 from offbeat.runtime.messaging.effects import Send
@@ -321,18 +322,18 @@ class PeerExchange:
         is_ending = requests.is_closed, self._member.is_announcing_stop
         return requests.meeting, requests.needs, requests.posting, is_ending
 
-    def find_forced_turn_s(self, now_s: float, deadline_s: float) -> float | None:
+    def choose_turn(self, now_s: float, deadline_s: float) -> Turn | float:
         rounds, member = self._rounds, self._member
         if member.is_waiting:
             is_new = self._last_wait != self._describe_wait()
-            return now_s if is_new or rounds.is_requested else self._find_poll_s()
+            return Turn.NOW if is_new or rounds.is_requested else self._find_poll_s()
         if not rounds.is_requested or self._launch.is_unchanged:
-            return math.inf
+            return Turn.WAIT
         if member.is_away_for(self._launch.timeout_s, now_s):
-            return now_s
+            return Turn.NOW
         if not rounds.position.rounds or self._mailbox.is_full:  # all begin together
-            return math.inf
-        return None if member.has_model else now_s
+            return Turn.WAIT
+        return Turn.AT_DEADLINE if member.has_model else Turn.NOW
 
     def _find_poll_s(self) -> float:
         """Return when a script that still waits begins the next empty round."""
