@@ -40,6 +40,7 @@ class MachineProcesses:
     A ``transport`` connects the processes' devices, if each has the whole model.
 
     Attributes:
+        is_leader: Whether this is the machine's first process.
         is_sharded: Whether a process has only a part of the model.
         shapes: The shapes of the unsharded parameters.
         sizes: The number of entries of each unsharded parameter.
@@ -54,6 +55,7 @@ class MachineProcesses:
         self.is_sharded = any(map(is_sharded, self._tensors))
         ranks = list_connected_ranks()
         self._first, self.rank, self.size = ranks[0], ranks.index(dist.get_rank()), len(ranks)
+        self.is_leader = self.rank == 0
         self._group = open_host_group() if self.size > 1 else None
         self.shapes = [tuple(p.shape) for p in self._tensors]
         self.sizes = [p.numel() for p in self._tensors]

@@ -24,7 +24,7 @@ from offbeat.runtime.distributed.loop.backend import Deal, Shares, StepRequest
 from offbeat.runtime.distributed.peers.data.epoch_lengths import EpochLengths
 from offbeat.runtime.distributed.peers.disk.loader_positions import keeping_place
 from offbeat.runtime.distributed.peers.script.meetings import PeerMeetings
-from offbeat.runtime.distributed.peers.script.session import PeerSession
+from offbeat.runtime.distributed.peers.script.session import PeerSession, Phase
 from offbeat.runtime.distributed.peers.thread.ledger import NEVER
 from offbeat.runtime.distributed.peers.thread.member import MAX_WANTED_BATCHES, TakenBatch
 from offbeat.runtime.distributed.place import rank_was_read
@@ -94,7 +94,7 @@ class DealtFeed(SamplerFeed):
         self._update_plan()
         session = self._session
         used = session.applied.used.get(self.key, [])
-        if session.updates.has_rare_rounds and session.has_started and not session.island.rank:
+        if session.updates.has_rare_rounds and session.has_started and session.island.is_leader:
             with session.mailbox.changed:
                 recent = session.member.predict_used(self.key, session.state.is_in_batch)
             used = merge_ranges([*used, *recent])
@@ -179,8 +179,8 @@ class LedgerDealer:
     def _has_missed_step(self) -> bool:
         """Return whether the model that the machine has copied is beyond the script's step."""
         session, step = self._session, self.position.step
-        if session.is_skipped or session.script.pending is None:
-            return session.is_skipped
+        if session.phase is Phase.SKIPPED or session.script.pending is None:
+            return session.phase is Phase.SKIPPED
         if self.is_lock_step:
             return session.script.is_behind or self._state.turn_step >= step
         # A batch now would take the model past a meeting, at which all must evaluate the same.
@@ -234,7 +234,7 @@ class LedgerDealer:
                 is_turn=True,
             )
         if turn is None:
-            position.should_stop = is_terminated > 0 or not session.is_skipped
+            position.should_stop = is_terminated > 0 or session.phase is not Phase.SKIPPED
             return None
         position.should_stop = position.step + 1 >= turn.stop_step
         if not turn.is_due:

@@ -61,7 +61,7 @@ def pack_state(
         layout = StateLayout(read())
         if is_alone and layout.has_shards:
             raise CopyFailed("it is sharded over processes that may have ended")
-        if not island.rank and layout.nbytes > (free := find_free_memory()):
+        if island.is_leader and layout.nbytes > (free := find_free_memory()):
             raise CopyFailed(
                 f"a copy takes {layout.nbytes / 1e9:.1f} GB of host memory, but only "
                 f"{free / 1e9:.1f} GB are free. Give the machine more memory."
@@ -129,7 +129,7 @@ class MachineFiles:
 
     def note_attempt(self, attempt: Attempt) -> None:
         """Write the script's progress for the supervisor."""
-        if not self._island.rank:
+        if self._island.is_leader:
             self.notes.write_locally(ATTEMPT, encode_line(attempt))
 
     # -- The state -------------------------------------------------------------------------------

@@ -121,7 +121,7 @@ class MachineState:
         later_ends = saved["ends"] if saved and saved["stage"] > stage else None
         if saved and saved["stage"] == stage:
             self._load_saved(saved)
-        if launch.continues and files.is_new_launch and not self._island.rank:
+        if launch.continues and files.is_new_launch and self._island.is_leader:
             self._report_continue(saved, stage)
         lost = None if self.has_loaded else self._find_lost_run(later_ends is not None)
         self._buffers.update()
@@ -176,7 +176,7 @@ class MachineState:
             self._was_stopped, saved["turn"], self.turn_step = True, step, step
             saved["of step"] |= {"is in step": True, "is repeated": True}
         self._saved_mark = self._mark_progress()
-        if not self._island.rank:
+        if self._island.is_leader:
             self._report_load(saved, settings)
 
     def _report_load(self, saved: dict[str, Any], settings: ChangedSettings) -> None:
@@ -220,7 +220,7 @@ class MachineState:
         """After joining, record whether the state that the machines chose is a finished run."""
         was_stopped = self._was_stopped
         self._was_stopped = was_stopped and is_finished
-        if self._island.rank or was_stopped == is_finished:
+        if not self._island.is_leader or was_stopped == is_finished:
             return
         if was_stopped:
             log.warning("another machine continues the run, so this one trains on too.")
@@ -370,7 +370,7 @@ class MachineState:
         settings = self.script.compare_with(state)
         # A copy does not replace a closure, and the links have already warned of those.
         changes = [change for change in settings.changes if not settings.is_from_closure(change)]
-        if changes and not self._island.rank:
+        if changes and self._island.is_leader:
             log.warning(
                 "%s has another script than the run: it changes %s. It continues from the run's "
                 "state. To change a setting, stop all machines, and change it on each.",
@@ -488,7 +488,7 @@ class MachineState:
         if is_due() if is_alone else self._island.share(is_due):
             self.save(in_background=False, is_alone=is_alone)
         tell_supervisor(shortage or files.states.failure)
-        if self.has_stopped and not self._island.rank:
+        if self.has_stopped and self._island.is_leader:
             files.notes.write(STOPPED, encode_line([history.count - 1, self._position.step]))
         files.notes.flush()
 

@@ -1,7 +1,7 @@
 """Barriers and all-gathers among the live machines, between two steps of a script."""
 
 from offbeat.core.errors import ConfigError
-from offbeat.runtime.distributed.peers.script.session import PeerSession
+from offbeat.runtime.distributed.peers.script.session import PeerSession, Phase
 from offbeat.runtime.distributed.peers.thread.ledger import NEVER, Gathered, Posting
 from offbeat.runtime.distributed.state.run_position import RunPosition
 
@@ -17,7 +17,7 @@ class PeerMeetings:
     def reach_common_round(self) -> None:
         """Wait until the model has the batches that the live machines took before this step."""
         session = self._session
-        if not session.has_started or session.is_skipped:
+        if not session.has_started or session.phase is Phase.SKIPPED:
             return
         if self._position.is_in_step:
             raise ConfigError(
@@ -55,7 +55,7 @@ class PeerMeetings:
         however long a connected machine's script takes.
         """
         session = self._session
-        if not session.has_started or session.is_over or self._position.is_in_step:
+        if not session.is_connected or self._position.is_in_step:
             return None
         place = self.pass_place()
         posting = None

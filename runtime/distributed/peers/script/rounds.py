@@ -65,7 +65,7 @@ class PeerRounds:
 
     def send_early(self, early: EarlyUpdate | None) -> None:
         session = self._session
-        if session.has_started and not (session.is_over or self.processes.rank):
+        if session.is_connected and self.processes.is_leader:
             with self.mailbox.changed:
                 self.mailbox.early = early if session.script.pending is None else None
             session.exchange.wake()
@@ -84,14 +84,14 @@ class PeerRounds:
         """Report a non-finite update, and undo its effect on buffers and optimiser state."""
         session = self._session
         session.state.undo_bad_batch()
-        if not self.processes.rank:
+        if self.processes.is_leader:
             why = f"{NOT_FINITE}. That update is left out."
             with self.mailbox.changed:
                 session.member.add_event("rejected", self.index, why)
 
     def report_graph(self, members: Sequence[int], edges: Sequence[Sequence[int]]) -> None:
         """Log the new gossip graph of these ``members``, with edges (sender, receiver)."""
-        if not self.processes.rank:
+        if self.processes.is_leader:
             text = describe_graph(self._session.launch.names, members, edges)
             journal.note(GraphBegan, text)
             with self.mailbox.changed:

@@ -1,7 +1,13 @@
-"""The work of the script's thread: joining, applying rounds, serving peers, and leaving.
+"""A machine's part in a run under ``offbeat launch``: it joins, applies rounds, and leaves.
 
-Only this thread touches the model. A machine's first process has the ``RunMember`` and the round
-thread. In ``PeerSession.wait`` it chooses each next command, which all processes then carry out.
+Three parties share the work:
+
+- The script's thread runs this file, and owns the model and every attribute of ``PeerSession``.
+  The exception is ``terminated_s``, which the thread that notices SIGTERM may lower.
+- The round thread exists only in the machine's first process, its *leader*, and talks to the other
+  machines. It shares the mailbox and the ``RunMember`` with the script, under the mailbox's lock.
+- The machine's other processes have no round thread. In ``PeerSession.wait``, the leader chooses
+  each next ``Duty`` and broadcasts it, and all processes carry it out.
 """
 
 import atexit
@@ -10,6 +16,7 @@ import math
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from enum import Enum, auto
 from functools import partial
 from typing import TypeVar
 
@@ -76,16 +83,27 @@ LEAVE_S = 10.0  # this long after SIGTERM, a machine leaves even if its last upd
 MAX_REASON = 300  # characters
 
 
+class Phase(Enum):
+    """Where a machine is in one stage of the run. It never returns to an earlier phase."""
+
+    NEW = auto()  # the optimiser exists, and the machine has not connected
+    JOINING = auto()  # it has connected, and waits for the others or for their model
+    TRAINING = auto()  # the script is in its loop
+    FINISHING = auto()  # the loop has ended, and the machine stays until the others' have too
+    LEFT = auto()
+    SKIPPED = auto()  # it has left because the others are in a later stage
+    ABANDONED = auto()  # the optimiser was closed in the phase NEW
+
+
 class PeerSession:
     """A machine's membership in one stage of the run. All its processes must make each call.
 
     Attributes:
+        phase: Where the machine is in this stage.
         state: The machine's training state.
-        has_dealt: Whether the script has begun a step of the run.
-        is_lock_step: Whether its steps wait for every live machine.
+        has_dealt: Whether the script has begun a step. Until then, it can move to any step.
+        is_lock_step: Whether the method's steps wait for every live machine.
         terminated_s: When SIGTERM came; inf if it has not.
-        is_over: Whether the machine has left.
-        is_skipped: Whether it has left because the others are in a later stage.
         waited_for: With gossip, the seconds for which the script has waited for each neighbour.
         on_leave: Functions to call if it leaves without ``finish``, with whether the run has ended.
     """
@@ -111,14 +129,28 @@ class PeerSession:
         self._emulation = find_emulation(launch)
         if self._emulation is not None:
             self.mailbox.changed = EmulatedCondition(self._emulation.scheduler.script)
-        self.has_started = self.is_over = self.is_skipped = False
+        self.phase = Phase.NEW
         self.has_dealt = self.is_lock_step = False
         self.knows_rank = False  # whether the script has read its rank in the run
         self.round_batches: float = launch.world_size  # of all machines, in the last step
         self.terminated_s = math.inf
         self.waited_for = connection.transport.waited_for
         self.on_leave: list[Callable[[bool], None]] = []
-        self._is_outside_loop = False
+
+    @property
+    def has_started(self) -> bool:
+        """Whether the machine has ever connected, so that its leader has a ``member``."""
+        return self.phase not in (Phase.NEW, Phase.ABANDONED)
+
+    @property
+    def is_connected(self) -> bool:
+        """Whether the machine takes part in the rounds now."""
+        return self.phase in (Phase.JOINING, Phase.TRAINING, Phase.FINISHING)
+
+    @property
+    def is_over(self) -> bool:
+        """Whether the machine will take part in no further round."""
+        return self.phase in (Phase.LEFT, Phase.SKIPPED, Phase.ABANDONED)
 
     @property
     def applied(self) -> AppliedRound:
@@ -134,19 +166,18 @@ class PeerSession:
             history.count, history.lacks_model = position.stage or 0, False
         position.stage = history.count
         history.count += 1
-        self._is_outside_loop = True
         if self._emulation is not None:
             self._emulation.scheduler.start()
         start, later_ends = self.state.prepare_start()
         self.state.set_applied(self.island.share(lambda: self._connect(start)), is_start=True)
-        self.has_started = True
+        self.phase = Phase.JOINING
         if later_ends is not None:
             self._skip_stage(later_ends)
         self.wait(lambda: self._may_begin() or None)
-        if not self.is_over:
+        if self.is_connected:
             self.state.note_join(self.island.share(lambda: self.member.ledger.is_stop_final))
-        history.lacks_model = self.is_skipped
-        self._is_outside_loop = False
+            self.phase = Phase.TRAINING
+        history.lacks_model = self.phase is Phase.SKIPPED
 
     def _may_begin(self) -> bool:
         """Return whether the machine has joined. An emulation also awaits the first copies."""
@@ -164,9 +195,14 @@ class PeerSession:
             script=shared.required,
             closures=shared.closures,
         )
-        parts = stage, self.island, self.mailbox, self.updates, start
         self.member, self.exchange = connect_machine(
-            self.launch, *parts, lambda: files.has_own_state
+            self.launch,
+            stage,
+            self.island,
+            self.mailbox,
+            self.updates,
+            start,
+            lambda: files.has_own_state,
         )
         self.member.read_last_save = lambda: files.states.last_save
         if self._position.log is not None:
@@ -182,7 +218,7 @@ class PeerSession:
     @contextmanager
     def requesting(self) -> Iterator[ScriptRequests]:
         """Yield the script's requests under the lock, and wake the round thread afterwards."""
-        if self.island.rank:  # nobody reads those of the other processes
+        if not self.island.is_leader:  # nobody reads those of the other processes
             yield ScriptRequests(RankStatus(), 0.0)
             return
         with self.mailbox.changed:
@@ -193,7 +229,7 @@ class PeerSession:
         self, handover: Handover, label: HandoverLabel, is_partial: bool = False
     ) -> int:
         """Give the thread an update, and return the rounds that the next batch has to wait for."""
-        if self.island.rank or self.is_over or self.script.pending is not None:
+        if not self.island.is_leader or self.is_over or self.script.pending is not None:
             return 0
         with self.mailbox.changed:
             self.member.hand_over(handover, label, is_partial)
@@ -211,7 +247,7 @@ class PeerSession:
     def wait(
         self, decide: Callable[[], T | None], is_for_batch: bool = False, is_turn: bool = False
     ) -> T | None:
-        """Apply rounds and serve peers, until ``decide`` returns a value in the first process.
+        """Apply rounds and serve peers, until ``decide`` returns a value in the leader.
 
         Args:
             decide: Returns None to keep waiting. Once the machine has left, the result is None.
@@ -220,9 +256,10 @@ class PeerSession:
             is_turn: Whether the script is about to take a batch or end, and so can load a state.
         """
         position = self._position
-        limit = NEVER if is_for_batch else position.step + position.is_in_step
+        next_meeting = position.step + 1 if position.is_in_step else position.step
+        limit = NEVER if is_for_batch else next_meeting
         choose_duty = partial(self._choose_duty, decide, limit, is_turn, clock.read_s())
-        while self.has_started and not self.is_over:
+        while self.is_connected:
             duty = self.island.share(choose_duty)
             if isinstance(duty, ApplyRound):
                 self._apply(duty)
@@ -248,6 +285,7 @@ class PeerSession:
     def _choose_duty(
         self, decide: Callable[[], T | None], limit: int, is_turn: bool, began_s: float
     ) -> Duty | EndWait[T]:
+        """Return the most urgent duty. Without one, pause briefly and return ``Action.WAIT``."""
         member, mailbox, script = self.member, self.mailbox, self.script
         with mailbox.changed:
             member.requests.seen_s = now_s = clock.read_s()
@@ -257,24 +295,16 @@ class PeerSession:
                 return SkipStage(mailbox.failure.later.ends)
             if mailbox.failure is not None:
                 raise mailbox.failure
+            is_in_loop = self.phase is Phase.TRAINING
             if not member.has_model:
                 if (snapshot := self._fetch_snapshot()) is not None:
                     return LoadSnapshot(system.find_file_path(snapshot.data), Unshared(snapshot))
-            elif script.pending and is_turn and (self._is_outside_loop or not script.is_behind):
-                return Action.RESUME
+            elif script.pending and is_turn and not (is_in_loop and script.is_behind):
+                return Action.RESUME  # the script has reached the step of the state that it copied
             elif mailbox.outcomes and not script.pending and self.applied.met < limit:
-                outcome = member.take_outcome()
-                mean, size = outcome.mean, 0 if outcome.mean is None else len(outcome.mean)
-                if size and member.healer.has_backlog:  # the step may overwrite what it gets
-                    mean = copy_to_tensor(mean)
-                return ApplyRound(outcome._replace(mean=None), size, Unshared(mean))
+                return self._take_round()
             elif served := self._choose_requests(now_s, began_s):
-                for request in served:
-                    member.healer.snapshots.accept(request.node)
-                self.exchange.wake()
-                known = served[0].request.frozen if served[0].results is None else None
-                are_earlier = all(peer.request.step < self._position.step for peer in served)
-                return ServePeers(known, Unshared(served), are_earlier)
+                return self._accept_requests(served)
             elif self._is_save_due(now_s, is_turn):
                 return Action.SAVE
             elif (value := decide()) is not None or member.ledger.has_ended:
@@ -294,6 +324,15 @@ class PeerSession:
         self.mailbox.changed.wait(pause_s)
         requests.seen_s = clock.read_s()
 
+    def _take_round(self) -> ApplyRound:
+        """Take the oldest round out of the mailbox. Its mean is scattered apart from the duty."""
+        outcome = self.member.take_outcome()
+        mean = outcome.mean
+        size = 0 if mean is None else len(mean)
+        if size and self.member.healer.has_backlog:  # a peer needs what the step may overwrite
+            mean = copy_to_tensor(mean)
+        return ApplyRound(outcome._replace(mean=None), size, Unshared(mean))
+
     def _apply(self, duty: ApplyRound) -> None:
         outcome, before, mean = duty.outcome, self.applied, None
         if isinstance(outcome.detail, ServerDetail) and outcome.detail.is_encoded:
@@ -304,10 +343,10 @@ class PeerSession:
             mean = self.island.scatter_vector(duty.mean.take(), duty.size, to_device=is_gradient)
         if outcome.version != before.version and not outcome.is_restored:
             self.round_batches = outcome.batches - before.batches or self.round_batches
-            if not (self.island.rank or self.method.applies_means_later):
+            if self.island.is_leader and not self.method.applies_means_later:
                 with self.mailbox.changed:
                     self.member.healer.clear_backlog()
-        if (pacer := self._connection.pacer) is not None and not self._is_outside_loop:
+        if (pacer := self._connection.pacer) is not None and self.phase is Phase.TRAINING:
             pacer.add_updates(count_updates(outcome, has_values=mean is not None))
         self.state.apply(outcome, mean)
 
@@ -331,7 +370,7 @@ class PeerSession:
         self.island.gather(None)  # all processes have opened it
         duty.snapshot.take()
         self.state.load_copy(decode_state(data))
-        if not self.island.rank:
+        if self.island.is_leader:
             with self.mailbox.changed:
                 self.member.finish_loading(self.applied)
         if is_turn and not self.script.is_behind:
@@ -346,7 +385,7 @@ class PeerSession:
             return backlogs[:1]
         # Between two steps, the script's objects may be of either step, so avoid copying there.
         is_stuck = now_s > max(self.mailbox.ended_s, began_s) + self.launch.timeout_s
-        is_outside = self._is_outside_loop or not self.has_dealt
+        is_outside = self.phase is not Phase.TRAINING or not self.has_dealt
         is_step_known = is_outside or self._position.is_in_step or self.script.pending is not None
         is_method_ready = self.method.can_be_copied and self.method.can_admit_peer
         if not (is_method_ready and (is_step_known or is_stuck)):
@@ -357,10 +396,19 @@ class PeerSession:
         due = [wanted for wanted in requests if wanted.request.step <= step]
         return [wanted for wanted in due if wanted.request.frozen == due[0].request.frozen]
 
+    def _accept_requests(self, served: list[OpenRequest]) -> ServePeers:
+        for request in served:
+            self.member.healer.snapshots.accept(request.node)
+        self.exchange.wake()
+        known = served[0].request.frozen if served[0].results is None else None
+        are_earlier = all(peer.request.step < self._position.step for peer in served)
+        return ServePeers(known, Unshared(served), are_earlier)
+
     def _serve(
         self, known: dict[str, bytes] | None, served: list[OpenRequest], are_earlier: bool
     ) -> None:
-        if known is None and self.island.rank:
+        """Offer the peers this machine's state, or if ``known`` is None, their missed rounds."""
+        if known is None and not self.island.is_leader:
             return
         data, why = None, ""
         try:
@@ -385,12 +433,14 @@ class PeerSession:
         is_paused = self.member.is_paused
         if self.is_lock_step and self.state.turn_step >= self._position.step:
             is_turn = False  # a resumed script would find no batch left in this step
-        if not ((is_turn or is_paused) and self.state.files.is_save_due(now_s, is_paused)):
+        if not (is_turn or is_paused):
+            return False
+        if not self.state.files.is_save_due(now_s, is_paused):
             return False
         return self._has_sound_model() and self.state.has_unsaved_progress
 
     def _has_sound_model(self) -> bool:
-        """Return whether the run could resume from this model. Only the first process asks."""
+        """Return whether the run could resume from this model. Only the leader asks."""
         has_model = self.exchange.has_joined and self.member.model_round is not None
         return has_model and self.method.can_be_copied
 
@@ -398,15 +448,17 @@ class PeerSession:
 
     def finish(self) -> None:
         """Take part without batches until all machines are done, and leave with the last model."""
-        if not self.has_started or self.is_over:
+        if not self.is_connected:
             return
-        self._is_outside_loop = self.state.has_ended = True
+        self.phase = Phase.FINISHING
+        self.state.has_ended = True
         self.script.end_pass()
         is_final, is_terminated = self.island.find_maxima(
             self._position.is_stop_final, self.terminated_s < math.inf
         )
         with self.requesting() as requests:
-            requests.is_closed, requests.is_stop_final = True, is_final > is_terminated
+            requests.is_closed = True
+            requests.is_stop_final = bool(is_final) and not is_terminated
         self.wait(lambda: None, is_for_batch=True, is_turn=True)
         if not self.is_over:
             history.ends[history.count - 1] = self._position.step
@@ -418,8 +470,9 @@ class PeerSession:
 
     def _skip_stage(self, ends: dict[int, int]) -> None:
         history.ends |= ends
-        history.lacks_model = self.is_skipped = True
+        history.lacks_model = True
         self._disconnect("the others are in a later stage")
+        self.phase = Phase.SKIPPED
         log.warning(
             "the other machines are in a later stage, so this one passes through this stage "
             "without batches. Its model is not the run's until the next DistributedOptimizer has "
@@ -427,7 +480,7 @@ class PeerSession:
         )
 
     def _disconnect(self, why: str, has_crashed: bool = False) -> None:
-        if not self.island.rank:
+        if self.island.is_leader:
             atexit.unregister(self._leave_at_exit)
             self.exchange.leave(why, has_crashed)
             if self._emulation is not None:
@@ -436,7 +489,7 @@ class PeerSession:
             closes_links = self.member.ledger.has_ended and not self.launch.is_unchanged
             if self._emulation is not None and closes_links:
                 self._emulation.wait_for_other_machines(self.launch.timeout_s)
-        self.is_over = True
+        self.phase = Phase.LEFT
 
     def leave_for_sigterm(self) -> None:
         """Leave now, and save the state."""
@@ -446,15 +499,16 @@ class PeerSession:
 
     def leave_alone(self, why: str, has_crashed: bool) -> None:
         """Leave and save without collective calls, since other processes may have exited."""
-        if self.has_started and not self.is_over and not self.island.rank:
+        if self.is_connected and self.island.is_leader:
             self._leave(why, has_crashed)
             if has_crashed or self.state.files.keeps_state:
                 self.state.save_last(self._has_sound_model, is_alone=True)
-        self.is_over = True
+        if not self.is_over:
+            self.phase = Phase.LEFT if self.has_started else Phase.ABANDONED
 
     def _leave(self, why: str, has_crashed: bool) -> None:
         self._disconnect(why, has_crashed)
-        if not self.island.rank:
+        if self.island.is_leader:
             if not self.member.ledger.has_ended:
                 self.member.add_event("left", self.launch.index, why)
             for function in self.on_leave:

@@ -29,7 +29,12 @@ from offbeat.runtime.distributed.loop.backend import Scope
 from offbeat.runtime.distributed.model.parameters import compute_checksums
 from offbeat.runtime.distributed.peers.disk.shared_folder import WriteClaim
 from offbeat.runtime.distributed.peers.script.meetings import PeerMeetings
-from offbeat.runtime.distributed.peers.script.session import INTERRUPTED, PAUSE_S, PeerSession
+from offbeat.runtime.distributed.peers.script.session import (
+    INTERRUPTED,
+    PAUSE_S,
+    PeerSession,
+    Phase,
+)
 from offbeat.runtime.distributed.peers.script.sigterm import watch_sigterm
 from offbeat.runtime.distributed.peers.thread.ledger import GATHER_BYTES, Gathered
 from offbeat.runtime.distributed.peers.thread.stages import history
@@ -79,7 +84,7 @@ class PeerTeam:
     @property
     def is_main(self) -> bool:
         session = self._session
-        if session.island.rank or session.is_skipped:
+        if not session.island.is_leader or session.phase is Phase.SKIPPED:
             return False
         if not session.has_started:
             return session.launch.index == 0
@@ -90,11 +95,11 @@ class PeerTeam:
 
     @property
     def has_joined(self) -> bool:
-        return self._session.has_started or self._session.is_over
+        return self._session.phase is not Phase.NEW
 
     @property
     def is_behind(self) -> bool:
-        return self._session.script.is_behind or self._session.is_skipped
+        return self._session.script.is_behind or self._session.phase is Phase.SKIPPED
 
     def join(self, may_jump: bool) -> bool:
         session, position, has_joined = self._session, self._position, self.has_joined
@@ -108,14 +113,14 @@ class PeerTeam:
             journal.note(Joined)
         if not may_jump or position.is_in_step:
             return not has_joined
-        end = history.ends.get(history.count - 1, 0) if session.is_skipped else 0
+        end = history.ends.get(history.count - 1, 0) if session.phase is Phase.SKIPPED else 0
         if end > position.step and session.script.may_jump(end):
             position.step = end
             return True
         return session.script.jump_to_step(may_go_back=not session.has_dealt) or not has_joined
 
     def check_present(self) -> None:
-        if self._session.is_over and not self._session.is_skipped:
+        if self._session.is_over and self._session.phase is not Phase.SKIPPED:
             raise SystemExit(INTERRUPTED)
 
     def explain_final_stop(self) -> None:
@@ -253,12 +258,12 @@ class PeerTeam:
         end_s = time.monotonic() + (0 if has_waited else session.launch.hang_timeout_s)
         reminder = Reminder(session.launch.timeout_s)
         while not island.share(lambda: claim.is_complete or time.monotonic() > end_s):
-            if not island.rank and reminder.due(time.monotonic()):
+            if island.is_leader and reminder.due(time.monotonic()):
                 log.warning(
                     "%s waits for the machine that writes to %s", session.launch.name, folder
                 )
             time.sleep(PAUSE_S)
-        if not island.rank and not claim.is_complete:
+        if island.is_leader and not claim.is_complete:
             log.warning("%s: the machine that was to write there has not finished", folder)
 
     def _name_write(self, folder: Path, gathered: Gathered | None) -> str:
@@ -296,7 +301,7 @@ class PeerTeam:
     def publish(self, may_wait: bool) -> None:
         session, board = self._session, self._connection.board
         board.publish()  # the store is on this machine
-        if session.has_started and not session.island.rank:
+        if session.has_started and session.island.is_leader:
             others = list(board.read_all().values())[1:] if session.island.size > 1 else []
             with session.mailbox.changed:
                 session.member.requests.status = merge_statuses([board.own, *others])
@@ -325,7 +330,7 @@ class PeerTeam:
         session = self._session
         if not session.has_started:
             return [RankStatus() for _ in session.launch.names]
-        if session.island.rank:
+        if not session.island.is_leader:
             with explaining_lost_store():
                 data = self._connection.store.get(STATUS_KEY)
             return msgspec.msgpack.decode(data, type=list[RankStatus])
