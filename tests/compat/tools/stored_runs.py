@@ -133,6 +133,19 @@ ADAMW_PEERS = {  # name: algorithm, and the lines that set its graph and its opt
     "choco": ("choco(compressor='topk(0.4)')", f'topology = "complete"\nwork = "{ADAMW}"'),
     "allreduce": ("allreduce", 'optimizer = "AdamW(lr=0.01)"'),
 }
+RANKS = f"""import sys
+from pathlib import Path
+
+import offbeat
+
+folder = Path(sys.argv[1])
+if (folder / "summary.json").exists():
+    offbeat.resume(folder, overrides=["stop.steps={2 * STEPS}"], progress=False)
+else:
+    settings = {{"work": "{ADAMW}", "stop": {{"steps": {STEPS}}}, "progress": False}}
+    method = "motef(compressor='topk(0.4)')"
+    offbeat.run({TIE_FREE!r}, method, 2, "complete", engine="torch", folder=folder, **settings)
+"""
 CONTINUE_PEERS = ("--set", "stop.steps=24")
 STUDIES = {
     "grid": """seeds = 2
@@ -357,6 +370,16 @@ def list_special_runs():
     yield "zmq-async-push", pair | {"algorithm": "gradient-push", "mode": "asynchronous"}
     yield "zmq-gossip", pair
     yield "zmq-async-gossip", pair | {"mode": "asynchronous"}
+    yield "ray", local | real | {"engine": "ray"}
+    yield "ray-gossip", pair | {"engine": "ray"}
+    yield "graph-function", {"algorithm": "dsgd", "topology": make_graph_function()}
+
+
+def make_graph_function():
+    """Return graphs without a period, which a run stores as a pickle."""
+    import networkx as nx
+
+    return lambda k: nx.cycle_graph(4) if k % 3 else nx.star_graph(3)
 
 
 def list_midway_runs():
@@ -540,6 +563,17 @@ def store_adamw_peers(name):
     run_peers(f"{folder}.toml", f"{folder}-continued", ".", *CONTINUE_PEERS)
 
 
+def store_torch_engine():
+    """Store a run of two ranks under torchrun, and beside it a copy that the release continued."""
+    Path("ranks.py").write_text(RANKS)
+    torchrun = "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"
+    command = [sys.executable, "-m", *torchrun, "--nproc-per-node=2", "ranks.py"]
+    environment = os.environ | {"GLOO_SOCKET_IFNAME": "lo"}
+    subprocess.run([*command, "torch-engine"], env=environment, check=True)
+    shutil.copytree("torch-engine", "torch-engine-continued")
+    subprocess.run([*command, "torch-engine-continued"], env=environment, check=True)
+
+
 def store_studies():
     first_release = "metric" in inspect.signature(offbeat.Stop).parameters
     target = 'metric = "distance2"\nlevel = 0.2' if first_release else "distance2 = 0.2"
@@ -563,6 +597,8 @@ def main(only):
     for name in ADAMW_PEERS:
         if not only or f"peers-{name}-adamw" in only:
             store_adamw_peers(name)
+    if not only or "torch-engine" in only:
+        store_torch_engine()
     if only:
         return
     store_loop()
