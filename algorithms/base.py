@@ -5,13 +5,11 @@ from typing import Literal, TypeVar, cast
 
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import Registry, Spec
-from offbeat.core.renamed_members import RenamedAttribute
 
 __all__ = ["completed"]
 
 Base = TypeVar("Base")
 
-COMPATIBLE_WORK = RenamedAttribute("needs", "compatible_work")
 
 OptimizerUse = Literal["step", "outer", "mean", "tracked", "server"] | None
 """How a method treats the update of a run's ``optimizer``.
@@ -85,7 +83,7 @@ def find_default_work(method: object, takes_outer_optimizer: bool = False) -> st
     """
     if takes_outer_optimizer:
         return getattr(method, "work_with_optimizer", "local-steps")
-    compatible = COMPATIBLE_WORK.find(method)
+    compatible = getattr(method, "compatible_work", ())
     return getattr(method, "default_work", None) or (compatible[0] if compatible else "gradient")
 
 

@@ -9,15 +9,10 @@ from numpy.typing import NDArray
 
 from offbeat.algorithms.base import MANIFOLDS
 from offbeat.core.registry import PositiveInt, Spec
-from offbeat.core.renamed_members import RenamedMethod, renamed_members
 
 __all__ = ["Manifold", "Sphere", "Stiefel", "flat", "sphere", "stiefel"]
 
 
-SUBTRACT_GRADIENTS = RenamedMethod("apart", "subtract_gradients", ("x", "g", "y", "h"))
-
-
-@renamed_members(SUBTRACT_GRADIENTS)
 class Manifold:
     """Euclidean space, and the base class of the other manifolds."""
 

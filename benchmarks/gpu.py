@@ -96,7 +96,7 @@ def steps(device: Any, size: str, repeats: int) -> tuple[dict[str, float], dict[
     def ours(kept: Any = None) -> None:
         runner.compute([Job(0, 0, 0, x).set_input(0, next(draw), STEPS, kept)])
 
-    ours(replace_with_stamps(work, work.keep(1, x)))  # the moments stay on the worker from here on
+    ours(replace_with_stamps(work, work.init_state(1, x)))  # the moments now stay on the worker
 
     spent: dict[str, list[float]] = {"bare": [], "ours": []}
     for _ in range(repeats):
@@ -130,7 +130,7 @@ class Given:
     def __init__(self, update: Any) -> None:
         self._update = update
 
-    def keep(self, n: int, x: Any) -> dict[str, Any]:
+    def init_state(self, n: int, x: Any) -> dict[str, Any]:
         return {}
 
     def update(self, task: Any, x: Any, *job: Any) -> tuple[Any, Any]:
@@ -154,7 +154,7 @@ def compressed(device: Any, d: int, repeats: int) -> tuple[dict[str, float], dic
         for place in ("there", "here"):
             work = WORK.parse(f"compressed({text})")
             work.work = Given(u)
-            kept = work.keep(1, x[0])
+            kept = work.init_state(1, x[0])
             if place == "there":
                 kept[SENT] = tensors.to_device(kept[SENT], device)
             else:

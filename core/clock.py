@@ -3,8 +3,6 @@
 import time
 from typing import Protocol
 
-from offbeat.core.deprecation import old_names
-
 
 class EmulatedClock(Protocol):
     """What replaces the functions of this module in an emulation."""
@@ -42,6 +40,3 @@ def use_emulated_clock(emulated: EmulatedClock) -> None:
 def is_emulated() -> bool:
     """Return whether it was replaced. The times of a GPU's events then mean nothing."""
     return _emulated is not None
-
-
-__getattr__ = old_names(__name__)

@@ -24,7 +24,6 @@ import pydantic.dataclasses
 from pydantic import ConfigDict, Field, ValidationError
 
 from offbeat.core.catalog import find_modules, import_part
-from offbeat.core.defaults import with_earlier_defaults
 from offbeat.core.errors import ConfigError, format_validation_error, suggest_name
 from offbeat.core.imports import load_from_file
 from offbeat.core.limits import check_nesting
@@ -39,8 +38,6 @@ AtLeastOne = Annotated[float, Field(ge=1, allow_inf_nan=False)]
 Finite = Annotated[float, Field(allow_inf_nan=False)]
 PositiveInt = Annotated[int, Field(ge=1)]
 NonNegativeInt = Annotated[int, Field(ge=0)]
-Count = PositiveInt  # these two are the names in earlier releases
-Natural = NonNegativeInt
 SEED_LIMIT = 2**32
 Seed = Annotated[int, Field(ge=0, lt=SEED_LIMIT)]
 Fraction = Annotated[float, Field(ge=0, lt=1)]
@@ -315,12 +312,7 @@ class Registry:
 
         def decorate(factory: F) -> F:
             self._import_builtin(name)  # or importing it later would undo a user's replacement
-            if isinstance(factory, type):  # programs may also call the class itself
-                initialize = with_earlier_defaults(factory.__init__, self.kind, name)  # type: ignore[misc]
-                if initialize is not factory.__init__:  # type: ignore[misc]
-                    factory.__init__ = initialize  # type: ignore[misc]
-            build = self._wrap_factory(name, factory)
-            self._factories[name] = with_earlier_defaults(build, self.kind, name)
+            self._factories[name] = self._wrap_factory(name, factory)
             return self._factories[name]  # type: ignore[return-value]
 
         return decorate
@@ -396,6 +388,14 @@ class Registry:
             )
             raise ConfigError(f'unknown {self.label} "{name}"{hint}')
         return self._factories[name]
+
+    def parse_table(self, text: str) -> dict[str, Any]:
+        """Return a spec string as a table of its name and the options that it sets."""
+        name, args, options = parse_call(text, self.kind)
+        parameters = list(inspect.signature(self[name]).parameters)
+        if len(args) > len(parameters):
+            raise ConfigError(f'too many arguments in "{text}"; it takes {", ".join(parameters)}')
+        return {"name": name, **dict(zip(parameters, args, strict=False)), **options}
 
     def _find_registered_name(self, name: str) -> str:
         """Return the name that ``name`` is an alias or another spelling of, or else ``name``."""

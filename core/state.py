@@ -136,6 +136,11 @@ def _check_fields(target: object, stored: Collection[str]) -> None:
         )
 
 
+def get_key(owner: object, name: str) -> str:
+    """Return the key of an attribute in checkpoints; its class's ``_KEYS`` may name another."""
+    return str(getattr(type(owner), "_KEYS", {}).get(name, name))
+
+
 def dump_state(value: object, where: str = "the algorithm") -> Tree:
     """Return ``value`` as a state tree. ``where`` names it in error messages.
 
@@ -169,9 +174,8 @@ def dump_state(value: object, where: str = "the algorithm") -> Tree:
             f"{where} holds a {type(value).__name__}, which cannot be written to a checkpoint; "
             "keep state in numbers, text, arrays, lists and dictionaries"
         )
-    return {
-        "fields": {k: dump_state(v, f"{where}.{k}") for k, v in vars(value).items() if k != "spec"}
-    }
+    fields = [(name, item) for name, item in vars(value).items() if name != "spec"]
+    return {"fields": {get_key(value, k): dump_state(v, f"{where}.{k}") for k, v in fields}}
 
 
 def hash_state(value: object) -> str:
@@ -220,6 +224,8 @@ def load_state(target: Any, tree: Tree, where: str = "the algorithm", strict: bo
     if kind == "state":
         target.restore(inner)
         return target
+    names = {key: name for name, key in getattr(type(target), "_KEYS", {}).items()}
+    inner = {names.get(key, key): item for key, item in inner.items()}
     if strict:
         _check_fields(target, inner)
     for key, item in inner.items():

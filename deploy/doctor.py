@@ -25,7 +25,6 @@ import zmq
 from zmq.auth import load_certificate
 
 from offbeat.algorithms.gossip import Gossip
-from offbeat.core.deprecation import accepts_old_arguments, old_names
 from offbeat.core.errors import ConfigError, suggest_name
 from offbeat.core.system import read_container_memory_limits
 from offbeat.deploy.bandwidth import MeasuredLink, choose_targets, send_stream
@@ -92,17 +91,14 @@ class Found:
         self.all: list[Finding] = []
         self.links: dict[str, MeasuredLink] = {}
 
-    @accepts_old_arguments
     def good(self, check: str, text: str) -> None:
         """Record a check that passed."""
         self.all.append(Finding(self.host, check, "good", text))
 
-    @accepts_old_arguments
     def note(self, check: str, text: str, fix: str = "") -> None:
         """Record something unusual that may be intended; ``fix`` applies if it is not."""
         self.all.append(Finding(self.host, check, "note", text, fix))
 
-    @accepts_old_arguments
     def wrong(self, check: str, text: str, fix: str) -> None:
         """Record a problem that would stop the run, and how to fix it."""
         self.all.append(Finding(self.host, check, "wrong", text, fix))
@@ -393,7 +389,6 @@ def _check_name(notes: Found, host: Host) -> bool:
     return True
 
 
-@accepts_old_arguments
 @contextmanager
 def listening(notes: Found, address: Address) -> Iterator[socket.socket | None]:
     """Listen on the port of ``address`` as a node would, and record whether that works.
@@ -570,6 +565,3 @@ def _report_connection(
         text = f"{where} listens without keys ({mechanism})"
         return notes.wrong("reach", text, "start it with --keys, too")
     return notes.good("reach", f"{where} in {ms:.1f} ms, {mechanism}")
-
-
-__getattr__ = old_names(__name__)

@@ -18,7 +18,6 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any, NamedTuple, TypedDict
 
-from offbeat.core.deprecation import accepts_old_arguments
 from offbeat.deploy.bandwidth import MeasuredLink, receive_stream
 from offbeat.deploy.doctor import (
     CONNECT_S,
@@ -190,7 +189,7 @@ def check_hosts(
     links = {
         (sender, receiver): MeasuredLink(*link)
         for sender, reply in replies.items()
-        for receiver, link in reply.get("links", {}).items()  # earlier releases report none
+        for receiver, link in reply.get("links", {}).items()
     }
     return HostChecks(notes, links)
 
@@ -293,7 +292,6 @@ def _check_clock(notes: list[Finding], host: Host, login: Login) -> None:
     return None
 
 
-@accepts_old_arguments
 def compare(notes: list[Finding], heard: Mapping[str, HostReport]) -> None:
     """Add a finding for each host whose versions, keys or settings differ from the majority's.
 

@@ -10,8 +10,6 @@ from typing import Any
 import tomli_w
 
 from offbeat.algorithms.gossip import Gossip
-from offbeat.core import defaults
-from offbeat.core.deprecation import old_names
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import Unset
 from offbeat.core.tables import read_text
@@ -395,9 +393,6 @@ def _ship(
     apply_overrides(table, {}, overrides)
     table = shipment.add_experiment(table)
     is_changed = bool(shipment.sources or overrides)
-    if defaults.KEY not in table and defaults.get_release() != defaults.CURRENT:
-        table = {defaults.KEY: defaults.get_release(), **table}  # the machines lack the variable
-        is_changed = True
     fields: dict[str, Any] = {"text": tomli_w.dumps(table) if is_changed else read_text(file)}
     if script is not None:
         fields["script"] = ship_script(script, shipment)
@@ -522,6 +517,3 @@ def server_endpoint(hosts: Hosts) -> str:
     """Return the address that workers connect to."""
     host = hosts.serving()
     return hosts.through or endpoint(host.address, host.port, host.streams)
-
-
-__getattr__ = old_names(__name__)

@@ -17,7 +17,6 @@ from typing import Any, NamedTuple
 from jinja2 import Environment, FileSystemLoader, StrictUndefined
 
 from offbeat.core.errors import ConfigError, StorageError
-from offbeat.core.imports import import_optional
 from offbeat.core.registry import Unset
 from offbeat.deploy.logins import SSH, Login
 from offbeat.deploy.plan import IMAGE, SERVER, Deployment, checked, server_endpoint, word
@@ -82,7 +81,8 @@ _environment = Environment(
 
 def _to_yaml_block(text: str) -> str:
     """Return ``text`` as a YAML value indented by two spaces, as a literal block if possible."""
-    yaml = import_optional("yaml", "deploy", "a recipe for containers")
+    import yaml
+
     value: str = yaml.safe_dump(text, default_style="|", width=math.inf)
     if value.endswith("\n...\n"):  # drop the end-of-document marker
         value = value[:-4]

@@ -26,11 +26,9 @@ from offbeat.algorithms.server.forecast import Forecast
 from offbeat.core.capabilities import Capabilities
 from offbeat.core.randomness import Streams, rng
 from offbeat.core.registry import (
-    Count,
     File,
     Finite,
     Fraction,
-    Natural,
     NonNegative,
     NonNegativeInt,
     Positive,
@@ -66,7 +64,7 @@ from offbeat.workers.probes import PROBES, Probe
 from offbeat.workers.tasks.batch_window import select_window
 from offbeat.workers.tasks.contract import TASKS, Task
 from offbeat.workers.work.contract import WORK, Work
-from offbeat.workers.work.optimizers.contract import INNERS, Inner, InnerOptimizer
+from offbeat.workers.work.optimizers.contract import INNERS, InnerOptimizer
 
 __all__ = [
     "ALGORITHMS",
@@ -89,7 +87,6 @@ __all__ = [
     "Command",
     "Compressor",
     "ComputeBackend",
-    "Count",
     "Engine",
     "Envelope",
     "File",
@@ -99,7 +96,6 @@ __all__ = [
     "Gossip",
     "GossipBackend",
     "GossipDriver",
-    "Inner",
     "InnerOptimizer",
     "Job",
     "JobFailed",
@@ -107,7 +103,6 @@ __all__ = [
     "Links",
     "LoopHooks",
     "Message",
-    "Natural",
     "NeighbourChannel",
     "Node",
     "NodeLoop",

@@ -10,8 +10,6 @@ True
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-import_module("offbeat.core.deprecation")  # lets the module paths of earlier releases import
-
 if TYPE_CHECKING:
     from offbeat.core.errors import (
         ComputeError,

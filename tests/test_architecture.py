@@ -25,6 +25,8 @@ LAYERS = (
     "algorithms/",
     "workers/",
     "runtime/forking/",
+    "runtime/formats/corrections.py",
+    "runtime/formats/defaults.py",
     "runtime/experiment/",
     "runtime/compute/",
     "runtime/formats/",
@@ -87,7 +89,6 @@ LAYERS = (
     "runtime/cli/calibrate.py",
     "runtime/cli/commands.py",
     "runtime/cli/start.py",
-    "runtime/compat/",
 )
 # Files that become the top-level modules of the package, and re-export from every layer.
 ENTRY_POINTS = {
@@ -96,8 +97,8 @@ ENTRY_POINTS = {
     "runtime/extend.py": "offbeat/extend.py",
     "runtime/testing.py": "offbeat/testing.py",
 }
-# These import offbeat's modules by name: registered parts, old names, and lazy exports.
-IMPORTERS_BY_NAME = {"core/catalog.py", "core/deprecation.py", "core/lazy.py", "runtime/root.py"}
+# These import offbeat's modules by name: registered parts and lazy exports.
+IMPORTERS_BY_NAME = {"core/catalog.py", "core/lazy.py"}
 CLOCKS_AND_ENGINES = {"ray", "zmq", "time", "random", "asyncio", "threading"}
 WALL_CLOCK = re.compile(
     r"\btime\.time(_ns)?\(|\b(?:now|utcnow|today)\(|from time import .*\btime\b"
@@ -245,19 +246,6 @@ def test_no_import_of_our_own_modules_hides_in_a_string():
     lazy = [path for path, text in SOURCES.items() if "= export_lazily(" in text]
     assert lazy
     assert [path for path in lazy if not path.endswith("/__init__.py")] == []
-
-
-def test_the_source_imports_no_module_by_an_old_path():
-    from offbeat.core.compat import MOVED_MODULES
-
-    old_paths = tuple(f"offbeat.{old}." for old in MOVED_MODULES)
-    outdated = [
-        f"{path} imports {name}"
-        for path, tree in parse_sources().items()
-        for name in list_imports(tree)
-        if f"{name}.".startswith(old_paths)
-    ]
-    assert outdated == []
 
 
 def test_algorithms_and_topologies_import_no_clock_and_no_engine():

@@ -86,7 +86,7 @@ def test_only_papers_import_papers_when_they_are_loaded():
     for package in ("core", "topologies", "algorithms", "workers", "runtime", "integrations"):
         for path in (ROOT / package).rglob("*.py"):
             module = ".".join(("offbeat", *path.relative_to(ROOT).with_suffix("").parts))
-            if module not in PAPERS and ".runtime.compat." not in module:
+            if module not in PAPERS:
                 imported = re.findall(r"^(?:from|import) ([\w.]+)", path.read_text(), re.MULTILINE)
                 found += [f"{module} imports {name}" for name in imported if name in PAPERS]
     assert len(PAPERS) > 100

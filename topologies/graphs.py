@@ -13,7 +13,6 @@ import numpy as np
 from pydantic import Field
 from scipy import sparse
 
-from offbeat.core.deprecation import old_names
 from offbeat.core.errors import ConfigError
 from offbeat.core.randomness import rng
 from offbeat.core.registry import NonNegativeInt, Positive, PositiveInt, Seed
@@ -353,6 +352,3 @@ def _redraw(attempt: Callable[[np.random.Generator], T | None], name: str, seed:
     raise ConfigError(
         f"{name}: none of {MAX_DRAWS} draws was connected; use more edges or another seed"
     )
-
-
-__getattr__ = old_names(__name__)

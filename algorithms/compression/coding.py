@@ -11,7 +11,6 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.core.deprecation import old_names
 from offbeat.core.errors import PeerError
 
 __all__ = [
@@ -393,6 +392,3 @@ def _mark_subset(seed: NDArray[np.uint64], d: int, k: int) -> NDArray[np.bool_]:
         drawn = end
         missing = k - int(np.count_nonzero(marks))
     return marks
-
-
-__getattr__ = old_names(__name__)

@@ -18,6 +18,7 @@ import struct
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from inspect import isabstract
+from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, ClassVar, TypeVar, overload
 
 import numpy as np
@@ -28,10 +29,8 @@ from offbeat.algorithms.compression.coding import BitReader
 from offbeat.core.array_types import Array, as_declared
 from offbeat.core.capabilities import Capabilities, get_declared
 from offbeat.core.catalog import import_part
-from offbeat.core.deprecation import accepts_old_arguments
 from offbeat.core.errors import ConfigError, PeerError
 from offbeat.core.registry import Registry, Spec
-from offbeat.core.renamed_members import RenamedAttribute, renamed_members
 from offbeat.core.tensors import (
     concatenate,
     dtype_of,
@@ -425,10 +424,6 @@ class NotFinite(ConfigError):
         super().__init__(message)
 
 
-ON_DEVICE = RenamedAttribute("apart", "compresses_on_device")
-
-
-@renamed_members(ON_DEVICE)
 class Compressor(ABC):
     """Base class of compressors. A subclass implements ``_compress``.
 
@@ -437,6 +432,7 @@ class Compressor(ABC):
     """
 
     spec: Spec | None = None
+    _KEYS = MappingProxyType({"compresses_on_device": "apart"})  # in checkpoints
     depth = 0
     """How deeply its messages nest."""
     draws = True
@@ -455,9 +451,9 @@ class Compressor(ABC):
     def __init_subclass__(cls) -> None:
         super().__init_subclass__()
         # What a built-in compressor declares says nothing about the methods of its subclass.
-        owner = next(base for base in cls.__mro__ if ON_DEVICE.old in vars(base))
+        owner = next(base for base in cls.__mro__ if "compresses_on_device" in vars(base))
         if owner is not cls and owner.__module__.startswith("offbeat.") and not isabstract(owner):
-            setattr(cls, ON_DEVICE.old, False)
+            cls.compresses_on_device = False
 
     @property
     def default_feedback(self) -> str:
@@ -582,7 +578,6 @@ def is_identity(compressor: Compressor) -> bool:
     return bool(vars(type(compressor)).get("is_identity", False))
 
 
-@accepts_old_arguments
 def made(given: "str | Compressor") -> Compressor:
     """Return the compressor for a spec string, or ``given`` itself if it already is one."""
     return COMPRESSORS.parse(given) if isinstance(given, str) else given

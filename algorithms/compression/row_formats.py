@@ -10,7 +10,6 @@ import numpy as np
 
 from offbeat.algorithms.compression.absmax import STEPS
 from offbeat.algorithms.compression.arrays import allocate_like, cast, view_as
-from offbeat.core.deprecation import old_names
 from offbeat.core.tensors import get_namespace, is_tensor
 
 __all__: list[str] = []
@@ -197,6 +196,3 @@ class IntegerRows(RowFormat):
         levels = cast((lib.round if is_tensor(blocks) else np.rint)(rounded, out=rounded), np.int8)
         rounded *= steps
         return levels
-
-
-__getattr__ = old_names(__name__)

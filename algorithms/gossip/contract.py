@@ -34,20 +34,19 @@ Custom methods get NumPy arrays. Built-in ones get tensors if the task computes 
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from types import MappingProxyType
 from typing import Any, ClassVar, Literal, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
 from scipy import sparse
 
-from offbeat.algorithms.base import COMPATIBLE_WORK, OptimizerUse, completed
+from offbeat.algorithms.base import OptimizerUse, completed
 from offbeat.algorithms.compression.contract import Compressor, error_of, is_identity, made
 from offbeat.core.array_types import Array, ArrayT
 from offbeat.core.capabilities import Capabilities, get_declared
-from offbeat.core.deprecation import warns_of_ambiguous_position
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import Spec
-from offbeat.core.renamed_members import RenamedMethod, renamed_members
 from offbeat.topologies import Topology
 from offbeat.topologies.all_reduce import Scheme
 
@@ -61,7 +60,6 @@ ELEMENTWISE = Capabilities(batch_invariant=True, elementwise=True, mutates_input
 """Declared by a built-in method whose ``ask`` and ``tell`` may run on slices of the model."""
 
 
-@warns_of_ambiguous_position
 @dataclass(frozen=True)
 class Channel:
     """A named vector that a node publishes to its neighbours in every round.
@@ -190,12 +188,6 @@ class MeanStepper(Protocol):
         """
 
 
-SETUP = RenamedMethod("meet", "setup", ("topology", "task"))
-VALIDATE_COMPRESSOR = RenamedMethod("suits", "validate_compressor", ("d",))
-SHOULD_COMMUNICATE = RenamedMethod("speaks", "should_communicate", ("k", "rng"))
-
-
-@renamed_members(SETUP, VALIDATE_COMPRESSOR, SHOULD_COMMUNICATE, COMPATIBLE_WORK)
 class Gossip(ABC):
     """Base class of gossip methods. Subclasses implement ``init``, ``ask`` and ``tell``.
 
@@ -221,6 +213,7 @@ class Gossip(ABC):
     """Whether it uses ``push`` with column-stochastic weights instead of mixing."""
     overlap = False
     """Whether a round's gradient can be computed while that round's messages are in flight."""
+    _KEYS = MappingProxyType({"compatible_work": "needs"})  # in checkpoints
     compatible_work: Sequence[str] = ()
     """Spec strings of the local update rules it requires, such as "dual()"; empty allows any."""
     optimizer_use: OptimizerUse = None
@@ -374,7 +367,7 @@ class Gossip(ABC):
     @property
     def pauses(self) -> bool:
         """Whether some rounds may have no communication."""
-        return SHOULD_COMMUNICATE.find(type(self)) is not Gossip.should_communicate
+        return type(self).should_communicate is not Gossip.should_communicate
 
     def models(self, node: Node) -> NDArray:
         """Return the current model estimate to evaluate, with the shape of ``node.x``."""

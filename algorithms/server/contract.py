@@ -7,17 +7,17 @@ and the method reacts through ``Server``: it changes the model and assigns new j
 import logging
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
+from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.base import ALGORITHMS as ALGORITHMS  # re-exported for the methods
-from offbeat.algorithms.base import COMPATIBLE_WORK, OptimizerUse
+from offbeat.algorithms.base import OptimizerUse
 from offbeat.algorithms.server.forecast import Forecast
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import Spec
-from offbeat.core.renamed_members import RenamedMethod, renamed_members
 
 if TYPE_CHECKING:
     from offbeat.algorithms.server.neurons import NeuronLayout
@@ -54,13 +54,6 @@ class Update(Protocol):
     """When the result reached the server."""
 
 
-SERVER_RENAMES = (
-    RenamedMethod("answers", "apply_attacks", ("got",)),
-    RenamedMethod("carry", "transfer_model", ("region", "back", "token")),
-)
-
-
-@renamed_members(*SERVER_RENAMES)
 class Server(Protocol):
     """The state and operations that the runtime offers to a server method."""
 
@@ -217,7 +210,6 @@ class Server(Protocol):
         ...
 
 
-@renamed_members(COMPATIBLE_WORK)
 class Algorithm(ABC):
     """Base class of server methods. Subclasses implement ``arrive``; other hooks are optional.
 
@@ -229,6 +221,7 @@ class Algorithm(ABC):
     any_shard = False
     """Whether a job may use any shard. Only then may there be more shards than workers."""
 
+    _KEYS = MappingProxyType({"compatible_work": "needs"})  # in checkpoints
     compatible_work: Sequence[str] = ()
     """The local update rules that it accepts, as names or spec strings; empty allows any.
 

@@ -17,7 +17,6 @@ from offbeat.algorithms.base import completed
 from offbeat.algorithms.compression.contract import made
 from offbeat.algorithms.server.arithmetic import divide
 from offbeat.algorithms.server.contract import Algorithm, Server, Update
-from offbeat.core.deprecation import old_names
 from offbeat.core.errors import ConfigError
 
 __all__ = [
@@ -439,6 +438,3 @@ class DiscardStale(Rule):
 
     def __call__(self, server: Server, update: Update, g: NDArray) -> NDArray | None:
         return g if server.step - update.step < self.threshold else None
-
-
-__getattr__ = old_names(__name__)

@@ -14,13 +14,11 @@ quantiser commutes with scaling.
 """
 
 import math
-from typing import cast
 
 from offbeat.algorithms.server.contract import ALGORITHMS
 from offbeat.algorithms.server.local_sgd import windows
 from offbeat.algorithms.server.method import BarrierMean, Method, StepSize
 from offbeat.algorithms.server.outer import Momentum
-from offbeat.core.deprecation import load_wrapper, old_names
 from offbeat.core.registry import Fraction, Positive
 
 __all__ = ["muloco"]
@@ -42,7 +40,6 @@ def muloco(
     lr: Positive = 0.7,
     momentum: Fraction = 0.9,
     sample_shards: bool = False,
-    compressor: str | None = None,
 ) -> Method:
     """MuLoCo: DiLoCo with Muon as the inner optimiser and compressed updates.
 
@@ -50,17 +47,10 @@ def muloco(
         lr: Outer learning rate.
         momentum: Outer Nesterov momentum.
         sample_shards: Draw each job's data shard instead of using the worker's own.
-        compressor: Deprecated; it compresses on the server. Set the compressor in ``work`` instead.
     """
-    if compressor is not None:
-        build = load_wrapper("muloco compressor")
-        return cast(Method, build(lr, momentum, sample_shards, compressor))
     plan = windows(math.inf, sample_shards=sample_shards)
     outer = Momentum(momentum, nesterov=True)
     method = MuLoCo(plan, [BarrierMean(), outer, StepSize(lr)])
     method.compatible_work = (_compress("local-steps(muon(fallback=true), steps=30)"), "compressed")
     method.optimizer_use = "outer"
     return method
-
-
-__getattr__ = old_names(__name__)

@@ -20,7 +20,6 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.server.contract import ALGORITHMS, Algorithm, Server, Update
-from offbeat.core.deprecation import old_names
 from offbeat.core.registry import Positive
 
 __all__ = ["GradientTable", "Ringleader", "ringleader"]
@@ -84,6 +83,3 @@ def ringleader(*, lr: Positive = 0.1) -> Ringleader:
         lr: Learning rate.
     """
     return Ringleader(lr)
-
-
-__getattr__ = old_names(__name__)

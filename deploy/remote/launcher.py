@@ -17,7 +17,6 @@ from pathlib import Path
 from typing import IO, Final, Literal, NamedTuple, TypeVar, cast
 
 from offbeat.core import system
-from offbeat.core.deprecation import old_names
 from offbeat.core.errors import OffbeatError, StorageError
 from offbeat.deploy.logins import MAX_LOGINS, is_dropped, iterate_tries
 from offbeat.deploy.remote.connections import SharedConnections
@@ -210,6 +209,3 @@ def _unpack_archive(stream: IO[bytes], folder: Path, rename: Callable[[Path], Pa
                 system.replace_file(partial, target)
             finally:
                 partial.unlink(missing_ok=True)
-
-
-__getattr__ = old_names(__name__)

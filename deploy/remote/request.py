@@ -7,7 +7,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from offbeat.core import defaults
 from offbeat.core.registry import FILE_REFERENCE
 from offbeat.deploy.remote.placement import NodeShare
 from offbeat.deploy.remote.variables import write_wrapper_call
@@ -91,8 +90,6 @@ class HostsRequest:
         environment = ["env", f"--chdir={folder}"]
         if share.threads:
             environment.append(f"OMP_NUM_THREADS={share.threads}")
-        if defaults.get_release() != defaults.CURRENT:
-            environment.append(f"{defaults.VARIABLE}={defaults.get_release()}")
         words = ["launch", f"{up}/hosts.toml", "--node", node, "--device", share.device]
         words += ["--keys", f"{up}/keys/{node}", "--out", f"{up}/run-{node}"]
         words += self.list_launch_words("" if share.is_first else "metrics", workdir)  # one port

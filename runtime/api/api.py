@@ -13,10 +13,9 @@ from numpy.typing import NDArray
 
 from offbeat.algorithms.gossip import Gossip
 from offbeat.algorithms.server import Algorithm
-from offbeat.core import defaults, input_rules
+from offbeat.core import input_rules
 from offbeat.core.atomic_files import PARTIAL, write_atomically
 from offbeat.core.deadline import JobOverran, limit_jobs
-from offbeat.core.deprecation import load_wrapper
 from offbeat.core.errors import ConfigError, Diverged, StorageError, suggest_name
 from offbeat.core.logs import log, log_event
 from offbeat.core.registry import to_plain
@@ -35,7 +34,6 @@ from offbeat.runtime.experiment.engines import (
     ENGINES,
     EngineSettings,
     Torch,
-    Zmq,
     uses_process_group,
 )
 from offbeat.runtime.experiment.experiment import GRAPH, Experiment
@@ -59,6 +57,7 @@ from offbeat.runtime.formats.corrections import (
     find_corrections,
 )
 from offbeat.runtime.formats.originals import ORIGINALS
+from offbeat.runtime.formats.retired_methods import restore_retired_method
 from offbeat.runtime.formats.settings import stamp_settings, upgrade_settings
 from offbeat.runtime.gossip.live.replayed import (
     Inputs,
@@ -259,10 +258,7 @@ def run(
 
 def build_trackers(experiment: Experiment) -> list[object]:
     """Return the callbacks of the trackers that the experiment's settings name."""
-    callbacks: list[object] = [TRACKERS[name]() for name in experiment.record.track]
-    if isinstance(experiment.engine, Zmq) and experiment.engine.metrics:
-        callbacks.append(load_wrapper("zmq metrics")(experiment.engine.metrics))
-    return callbacks
+    return [TRACKERS[name]() for name in experiment.record.track]
 
 
 def execute(
@@ -629,7 +625,7 @@ def load_experiment(folder: Path, *, changed: bool = False, **parts: Any) -> Exp
         parts["topology"] = [parts["topology"]]  # one topology, even if it is a list of graphs
     table |= {key: value for key, value in parts.items() if value is not None}
     try:
-        return from_table(table | {defaults.KEY: defaults.CURRENT})[0]  # it spells out its options
+        return from_table(restore_retired_method(table))[0]
     except ConfigError as error:
         raise ConfigError(f"{path}: {error}") from None
 

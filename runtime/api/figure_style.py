@@ -9,7 +9,6 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.core.errors import ConfigError, StorageError
-from offbeat.core.imports import import_optional
 from offbeat.core.names import replace_unprintable
 
 if TYPE_CHECKING:
@@ -56,9 +55,9 @@ class LineStyle(TypedDict):
 
 def new_figure(size: tuple[float, float]) -> "Figure":
     """Return a figure of ``size`` inches that is independent of pyplot's windows and backend."""
-    module = import_optional("matplotlib.figure", "report", "a picture")
-    figure: Figure = module.Figure(figsize=size, layout="constrained")
-    return figure
+    from matplotlib.figure import Figure
+
+    return Figure(figsize=size, layout="constrained")
 
 
 def keep_text_literal(figure: "Figure") -> None:

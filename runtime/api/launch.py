@@ -3,13 +3,11 @@
 from collections.abc import Callable
 from contextlib import ExitStack, closing
 from functools import partial
-from inspect import getattr_static
 from pathlib import Path
 from typing import Any, Unpack
 
 from offbeat.algorithms.gossip import Gossip
 from offbeat.core import system
-from offbeat.core.deprecation import OldAttribute, load_wrapper
 from offbeat.core.errors import ConfigError
 from offbeat.runtime.compute.backend import ComputeBackend
 from offbeat.runtime.engines.contract import create_builtin_gossip_backend, start_builtin_backend
@@ -147,17 +145,9 @@ def _build_replay(experiment: Experiment, records: Records, trace: Trace) -> Loo
 
 def _start_backend(experiment: Experiment, folder: Path | None) -> ComputeBackend | None:
     """Return the engine's compute backend, or None to compute in this process."""
-    engine = experiment.engine
-    # In the first release the method was called ``crew``. It overrides a built-in backend.
-    has_crew = hasattr(engine, "crew")
-    backend: ComputeBackend | None = None
-    if start := _find_custom_method(engine, "backend"):
-        backend = start(experiment, folder)
-    elif not has_crew:
-        backend = start_builtin_backend(engine, experiment, folder)
-    if backend is None and has_crew:
-        backend = load_wrapper("crew engine")(experiment, folder)
-    return backend
+    if start := _find_custom_method(experiment.engine, "backend"):
+        return start(experiment, folder)
+    return start_builtin_backend(experiment.engine, experiment, folder)
 
 
 def _start_gossip_backend(experiment: Experiment, folder: Path | None) -> GossipBackend | None:
@@ -170,8 +160,7 @@ def _start_gossip_backend(experiment: Experiment, folder: Path | None) -> Gossip
 
 def _find_custom_method(engine: object, name: str) -> Callable[..., Any] | None:
     """Return a method of ``Engine`` if a custom engine has it. It need not derive from that."""
-    is_builtin = isinstance(getattr_static(engine, name, None), OldAttribute)
-    return None if is_builtin else getattr(engine, name, None)
+    return getattr(engine, name, None)
 
 
 def _open_ranks(experiment: Experiment, launched: RankGroup | None, notes: list[str]) -> RankGroup:

@@ -12,7 +12,6 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.core.errors import ConfigError, suggest_name
-from offbeat.core.imports import import_optional
 from offbeat.core.shapes import unwrap_shapes
 from offbeat.runtime.api.plots import write_overview
 from offbeat.runtime.api.result_groups import check_labels, compare_results
@@ -152,8 +151,9 @@ class Result:
 
     def frame(self) -> "pandas.DataFrame":
         """Return ``rows`` as a pandas ``DataFrame``."""
-        module = import_optional("pandas", "report", "Result.frame")
-        frame: pandas.DataFrame = module.DataFrame([dict(row) for row in self.rows])
+        import pandas
+
+        frame = pandas.DataFrame([dict(row) for row in self.rows])
         if "grad_norm" in frame:  # a torch task computes it when it is read
             frame["grad_norm"] = self.column("grad_norm")
         return frame

@@ -23,7 +23,7 @@ from offbeat.workers.work import batching
 from offbeat.workers.work.compressed import compressed
 from offbeat.workers.work.contract import Work
 from offbeat.workers.work.optimizers import custom as custom_inner
-from offbeat.workers.work.optimizers.contract import Inner
+from offbeat.workers.work.optimizers.contract import InnerOptimizer
 
 NODES = 8  # enough for asynchronous nodes to be stacked
 ROUNDS = 40
@@ -57,7 +57,7 @@ def verify_capabilities(
     task = task or quadratic(12, workers=NODES, noise=0.3)
     if hasattr(part, "ask"):
         _verify_gossip(own_gossip(part), declared, task, topology, work)
-    elif isinstance(part, Inner):
+    elif isinstance(part, InnerOptimizer):
         verdict = custom_inner.compare_forms(part, task, task.dim)
         stateless = not custom_inner.make_instance_rows(part, 1, task.dim)
         _require(part, "batch_invariant=True", not declared.batch_invariant or verdict.stacks)

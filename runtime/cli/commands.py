@@ -19,7 +19,6 @@ from offbeat.algorithms.base import AGGREGATORS, ATTACKS, MANIFOLDS
 from offbeat.algorithms.compression import COMPRESSORS
 from offbeat.algorithms.gossip import ALGORITHMS
 from offbeat.core import system
-from offbeat.core.deprecation import show_deprecations
 from offbeat.core.errors import ConfigError, OffbeatError, StorageError, suggest_name
 from offbeat.core.logs import log_events
 from offbeat.deploy.cli import count_gpus, deploy, doctor
@@ -388,7 +387,6 @@ def main() -> None:
         format="%(message)s",
         handlers=[RichHandler(console=console, show_path=False)],
     )
-    show_deprecations()
     # "--ddp -m package.train" is torchrun's spelling of "--ddp package.train".
     for index, pair in enumerate(pairwise(takewhile("--".__ne__, sys.argv))):
         if pair in (("--ddp", "-m"), ("--ddp", "--module")):

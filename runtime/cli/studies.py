@@ -11,7 +11,6 @@ from typing import Annotated, Literal
 
 import typer
 
-from offbeat.core.deprecation import load_wrapper
 from offbeat.core.errors import ConfigError
 from offbeat.core.logs import log as logger
 from offbeat.runtime.api.seed_groups import X_AXES, Comparison, write_curves
@@ -394,7 +393,6 @@ def whatif(
         typer.Option(help="The target, as accuracy=0.9. The default is the run's final loss."),
     ] = None,
     seeds: Annotated[int, typer.Option(help="Simulations of each candidate.", min=1)] = 3,
-    loss: Annotated[float | None, typer.Option(hidden=True)] = None,  # now --target loss=VALUE
     fleet: Annotated[
         str | None, typer.Option(help="A fleet file whose links and costs replace the run's.")
     ] = None,
@@ -405,8 +403,6 @@ def whatif(
 
     release_torch_threads()
     levels: dict[str, float] = {}
-    if loss is not None:
-        target = load_wrapper("whatif loss")(loss, target)
     if target is not None:
         apply_override(levels, target)
     candidates = algorithm or [], topology or [], workers or []

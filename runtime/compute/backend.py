@@ -13,7 +13,6 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from offbeat.algorithms.server.forecast import Forecast
-from offbeat.core.renamed_members import RenamedAttribute, renamed_members
 from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.compute.loop_model import LoopModel
 from offbeat.workers.work.contract import WorkerState
@@ -47,7 +46,6 @@ ComputeEvent = Job | ProcessLost | ProcessReady | JobFailed
 """What a backend reports. A ``Job`` is one that now has its result."""
 
 
-@renamed_members(RenamedAttribute("kept", "shared_worker_state"))
 class ComputeBackend(ABC):
     """Computes the jobs of a run. Subclass it to add an engine, and return it from ``Engine``.
 

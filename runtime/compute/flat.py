@@ -13,7 +13,6 @@ from numpy.typing import NDArray
 from offbeat.algorithms.compression.halves import BFloat
 from offbeat.core import shapes
 from offbeat.core.array_types import Array
-from offbeat.core.deprecation import old_names
 from offbeat.core.errors import ConfigError
 from offbeat.core.model_state import Digests, list_names
 from offbeat.core.modules import unwrap_names
@@ -318,6 +317,3 @@ def adopt_loop_model(experiment: Experiment, layout: Shapes, x: NDArray, frozen:
         task.frozen = frozen
         if task.start is None:
             task.begin(x)
-
-
-__getattr__ = old_names(__name__)

@@ -8,7 +8,6 @@ import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
 from offbeat.algorithms.gossip import Gossip, Points
-from offbeat.algorithms.gossip.contract import SHOULD_COMMUNICATE
 from offbeat.algorithms.server import Server, Update
 from offbeat.core.capabilities import Capabilities, get_declared
 from offbeat.core.errors import ConfigError, suggest_name
@@ -164,7 +163,7 @@ class IsolatedGossip:
     def should_communicate(self, k: int, rng: np.random.Generator) -> bool:
         """Return whether the nodes communicate in round ``k``."""
         method = self.template if self._first is None else self._first
-        return SHOULD_COMMUNICATE.find(method)(k, rng)
+        return method.should_communicate(k, rng)
 
     def models(self, node: object) -> NDArray:
         """Return a copy of the node's model, leaving its fields unchanged."""

@@ -147,19 +147,6 @@ class Job:
         self.spent_s = spent_s
         return self
 
-    # The names in earlier releases
-    addressed = set_input
-    answered = set_result
-
-    @property
-    def kept(self) -> WorkerState | None:
-        """``worker_state``, under its name in earlier releases and in checkpoints."""
-        return self.worker_state
-
-    @kept.setter
-    def kept(self, state: WorkerState | None) -> None:
-        self.worker_state = state
-
 
 class JobOptions(NamedTuple):
     """The ways in which an assignment may differ from the worker's next plain job."""

@@ -11,7 +11,6 @@ import numpy as np
 
 from offbeat.algorithms.base import get_method_name
 from offbeat.algorithms.gossip import Gossip
-from offbeat.algorithms.gossip.contract import VALIDATE_COMPRESSOR
 from offbeat.algorithms.gossip.ddp_hooks import find_hook
 from offbeat.algorithms.server import Algorithm, Cohorts
 from offbeat.core.errors import ConfigError
@@ -420,7 +419,7 @@ def find_compressor_errors(method: Gossip, dim: int) -> Messages:
     if method.has_neighbour_channels and not method.exact:
         name = get_method_name(method)
         yield f"{name}: messages on a NeighbourChannel are not compressed. Remove the compressor."
-    VALIDATE_COMPRESSOR.find(method)(dim)
+    method.validate_compressor(dim)
 
 
 def find_outer_round_errors(experiment: ExperimentFields) -> Messages:

@@ -8,10 +8,10 @@ from offbeat.algorithms.base import completed, find_default_work, get_method_nam
 from offbeat.algorithms.gossip import Gossip
 from offbeat.algorithms.gossip.contract import own_gossip
 from offbeat.algorithms.server import ALGORITHMS, Algorithm
-from offbeat.core import defaults
 from offbeat.core.errors import ConfigError
 from offbeat.core.limits import check_nesting
 from offbeat.core.registry import PYTHON_OBJECT_PREFIX, Registry, Spec
+from offbeat.core.state import is_offbeat_class
 from offbeat.runtime.experiment import training
 from offbeat.runtime.experiment.sizes import check_task_size
 from offbeat.topologies import TOPOLOGIES, Topology
@@ -36,6 +36,20 @@ IDENTIFYING_ATTRIBUTES = {
 # All that a custom object of that kind must have.
 REQUIRED_ATTRIBUTES = {
     "task": ("workers", "dim", "initial", "gradient", "evaluate"),
+}
+# The name that a hook had before 0.11, its name now, and its number of parameters.
+RENAMED_HOOKS = {
+    "algorithm": [
+        ("meet", "setup", 2),
+        ("suits", "validate_compressor", 1),
+        ("speaks", "should_communicate", 2),
+    ],
+    "task": [("nearest", "prox", 4), ("right", "correct_predictions", 4)],
+    "work": [
+        ("keep", "init_state", 2),
+        ("hears", "server_input_shapes", 1),
+        ("width", "update_size", 1),
+    ],
 }
 
 
@@ -74,6 +88,7 @@ def make_part(registry: Registry, given: object, **extra: object) -> Any:
             f"{given!r} is not a valid {registry.kind}; pass its name, a table, or an object "
             "(a factory needs its brackets, as in pure())"
         )
+    _refuse_renamed_hooks(registry.kind, given)
     if registry is ALGORITHMS:
         if hasattr(given, "arrive"):
             return completed(given, Algorithm)  # type: ignore[type-abstract]
@@ -91,6 +106,16 @@ def make_part(registry: Registry, given: object, **extra: object) -> Any:
     return given
 
 
+def _refuse_renamed_hooks(kind: str, part: object) -> None:
+    """Raise ConfigError for a method that is meant as a hook, but would never be called."""
+    custom = [vars(cls) for cls in type(part).__mro__ if not is_offbeat_class(cls)]
+    members = {name: member for names in reversed(custom) for name, member in names.items()}
+    for old, new, parameters in RENAMED_HOOKS.get(kind, ()):
+        code = getattr(members.get(old), "__code__", None)
+        if code is not None and code.co_argcount == 1 + parameters and new not in members:
+            raise ConfigError(f"{type(part).__name__}.{old} is never called. Rename it to {new}.")
+
+
 def _build_part(registry: Registry, given: str | Mapping[str, Any], extra: dict[str, Any]) -> Any:
     check_nesting(registry.kind, given)
     if registry is TASKS:
@@ -98,8 +123,7 @@ def _build_part(registry: Registry, given: str | Mapping[str, Any], extra: dict[
     try:
         if isinstance(given, str):
             return registry.parse(given, **extra)
-        with defaults.ignore_environment():  # a stored table leaves out options that are None
-            return registry.table(given, **extra)
+        return registry.table(given, **extra)
     except (MemoryError, OverflowError) as error:  # of a size that has no estimate
         raise ConfigError(f"{registry.kind} {given!s:.200} is too large: {error}") from None
 

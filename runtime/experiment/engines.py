@@ -6,7 +6,6 @@ from collections.abc import Callable
 from dataclasses import KW_ONLY, dataclass
 from typing import Any, Literal, TypedDict
 
-from offbeat.core.deprecation import OldAttribute, old_names
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import (
     NonNegative,
@@ -76,11 +75,6 @@ class EngineSettings:
 class BuiltinEngine(EngineSettings):
     """The options of a built-in engine."""
 
-    # For programs that extend a built-in engine through the methods of ``Engine``.
-    backend = OldAttribute()
-    gossip_backend = OldAttribute()
-    gossip = OldAttribute()
-
 
 class Virtual(BuiltinEngine):
     """Everything in this process, under the virtual clock."""
@@ -137,7 +131,6 @@ class Zmq(BuiltinEngine):
         suspect_after_s: Silence after which a worker gets no new jobs. All other timeouts derive
             from it.
         most_idle_s: The run ends after this long without any worker; None waits forever.
-        metrics: Deprecated; use the ``--metrics`` flag. The address of the Prometheus endpoint.
         device: Where a torch task computes in the processes that the run starts; by default where
             the task is. "cuda" gives process i the GPU i modulo the number of visible GPUs.
         server_device: Where a server evaluates a torch task; by default where the task is.
@@ -154,7 +147,6 @@ class Zmq(BuiltinEngine):
     processes: NonNegativeInt | None = None
     suspect_after_s: Positive = 1.0
     most_idle_s: Positive | None = None
-    metrics: str | None = None
     device: str | None = None
     server_device: str | None = None
     job_timeout_s: Positive | None = None
@@ -198,5 +190,3 @@ virtual = ENGINES.register("virtual")(Virtual)
 ray = ENGINES.register("ray")(Ray)
 zmq = ENGINES.register("zmq")(Zmq)
 torch = ENGINES.register("torch")(Torch)
-
-__getattr__ = old_names(__name__)

@@ -12,7 +12,6 @@ import tomli_w
 
 from offbeat.algorithms.gossip import Gossip
 from offbeat.core import input_rules as rules
-from offbeat.core.deprecation import load_wrapper, old_names
 from offbeat.core.errors import ConfigError
 from offbeat.core.limits import MAX_DIMENSION, MAX_LOCAL_STEPS, check_limit
 from offbeat.core.names import match_names
@@ -116,8 +115,6 @@ class Experiment(ExperimentFields):
             self.notes.extend(training.list_loop_warnings(self.algorithm))
         check_limit("task", self.task.dim, MAX_DIMENSION, "parameters")
         check_limit("work", self.work.steps, MAX_LOCAL_STEPS, "local steps")
-        if self.optimizer is None and any(checks.find_work_errors(self)):
-            self._set("algorithm", load_wrapper("old work")(self.algorithm, self.work))
         if self.balance is not None:
             self._set("balance", str(Balance.parse(self.balance)))
         checks.raise_first(checks.find_experiment_errors(self))
@@ -457,6 +454,3 @@ class Experiment(ExperimentFields):
     def toml(self) -> str:
         """Return the settings as the text of an experiment file."""
         return tomli_w.dumps(self.table())
-
-
-__getattr__ = old_names(__name__)

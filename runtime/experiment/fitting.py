@@ -1,13 +1,11 @@
 """Gives a method its part of the settings that several methods share."""
 
-import warnings
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 from offbeat.algorithms.base import ALGORITHMS, get_method_name
 from offbeat.algorithms.gossip import Gossip
 from offbeat.algorithms.server import Algorithm
-from offbeat.core.deprecation import load_wrapper
 from offbeat.runtime.experiment.checks import MODES, is_compatible
 from offbeat.runtime.experiment.components import make_part
 from offbeat.runtime.experiment.training import (
@@ -155,10 +153,7 @@ def _takes_work(method: Method, work: Work, has_optimizer: bool) -> bool:
         return work.steps == 1 and is_general
     if not method.compatible_work:
         return is_general
-    if is_compatible(method.compatible_work, work, seed=0):
-        return True
-    with warnings.catch_warnings(action="ignore"):  # the run itself warns of deprecated work
-        return not has_optimizer and load_wrapper("old work")(method, work) is not method
+    return is_compatible(method.compatible_work, work, seed=0)
 
 
 def _size_fleet(fleet: object, topology: object) -> dict[str, Any]:

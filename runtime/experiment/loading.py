@@ -11,7 +11,7 @@ from typing import Any, Literal
 
 from offbeat.algorithms.gossip import Gossip
 from offbeat.algorithms.server import ALGORITHMS
-from offbeat.core import defaults, input_rules
+from offbeat.core import input_rules
 from offbeat.core.errors import ConfigError, suggest_name
 from offbeat.core.imports import ALLOWED_CODE, CODE_FORBIDDEN, forbid_code
 from offbeat.core.limits import check_nesting
@@ -32,6 +32,7 @@ from offbeat.runtime.experiment.fitting import fit_settings
 from offbeat.runtime.experiment.method_costs import describe_fleet_use
 from offbeat.runtime.experiment.overrides import apply_overrides
 from offbeat.runtime.experiment.settings import DEFAULT_STEPS, Evaluate, Record, Stop
+from offbeat.runtime.formats import defaults
 from offbeat.topologies import TOPOLOGIES
 from offbeat.topologies.convert import as_topology
 from offbeat.topologies.saved import SAVED
@@ -98,11 +99,8 @@ def from_table(table: Mapping[str, Any]) -> list[Experiment]:
         )
     if "fleet" in table:
         table = {**table, "fleet": expand_file_spec(table["fleet"])}
-    rules = table.get(input_rules.KEY, input_rules.CURRENT)
-    # A run folder's own file, which has a format, spells out its options.
-    release = table.get(defaults.KEY, defaults.CURRENT if "format" in table else None)
-    with defaults.use(release or defaults.get_release()), input_rules.use(rules):
-        return _build_comparison(_add_earlier_settings(table))
+    with input_rules.use(table.get(input_rules.KEY, input_rules.CURRENT)):
+        return _build_comparison(defaults.spell_out_earlier_defaults(table))
 
 
 def _build_comparison(table: Mapping[str, Any]) -> list[Experiment]:
@@ -126,16 +124,6 @@ def _build_comparison(table: Mapping[str, Any]) -> list[Experiment]:
             experiment.notes.extend(fit.notes)
             experiments.append(experiment)
     return experiments
-
-
-def _add_earlier_settings(table: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Return ``table`` with the settings that the release in use implied, unless it has them."""
-    if defaults.REVISIONS[defaults.get_release()] > defaults.REVISIONS["0.1"]:
-        return table
-    record = table.get("record", {})
-    if isinstance(record, Mapping):
-        record = {"moments": True, **record}
-    return {"execution": {"path": "legacy"}, **table, "record": record}
 
 
 def _build_experiments(table: Mapping[str, Any]) -> list[Experiment]:
@@ -309,7 +297,7 @@ def build_for_worker(table: Mapping[str, Any], code: Sequence[Path] = ()) -> tup
         return task, configure_work(make_part(WORK, table["work"], seed=seed), task, applied)
 
     rules = table.get(input_rules.KEY, input_rules.CURRENT)
-    with defaults.use(defaults.CURRENT), input_rules.use(rules):
+    with input_rules.use(rules):
         return copy_context().run(build)
 
 

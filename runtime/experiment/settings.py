@@ -7,7 +7,6 @@ from typing import Any, Literal
 from pydantic import Field, model_validator
 from pydantic_core import ArgsKwargs
 
-from offbeat.core.deprecation import OldAttribute, load_wrapper
 from offbeat.core.errors import ConfigError, suggest_name
 from offbeat.core.registry import Finite, NonNegative, Positive, PositiveInt, settings
 from offbeat.runtime.experiment.metrics import METRICS, filter_targets
@@ -52,15 +51,10 @@ class Stop:
     patience: PositiveInt | None = None
     min_delta: NonNegative | None = None
 
-    loss = OldAttribute()
-    metric = OldAttribute()
-
     @model_validator(mode="before")
     @classmethod
     def _collect_targets(cls, given: ArgsKwargs) -> ArgsKwargs:
         rules = dict(given.kwargs or {})
-        if "metric" in rules or rules.get("loss", 0.0) is None:
-            rules = load_wrapper("stop metric")(rules)
         if "monitor" in rules:
             raise ConfigError('"monitor" is a key of evaluate: evaluate={"monitor": "test_loss"}')
         known = (*BOUNDS, *EARLY_STOPPING, "targets")

@@ -8,7 +8,7 @@ import math
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from offbeat.core.state import dump_state, is_offbeat_class, load_state
+from offbeat.core.state import dump_state, get_key, is_offbeat_class, load_state
 from offbeat.runtime.experiment.experiment import Experiment
 
 Fields = dict[str, Any]  # attribute -> its tree
@@ -18,14 +18,14 @@ Fields = dict[str, Any]  # attribute -> its tree
 ADDED: dict[int, dict[str, tuple[str, ...]]] = {
     2: {"BarrierMean": ("last",)},
     3: {
-        "Algorithm": ("needs",),
+        "Algorithm": ("compatible_work",),
         "BarrierMean": ("combine", "rows", "who"),
         "Channel": ("shared",),
         "Halos": ("home", "regional", "sent"),
         "TopK": ("chunk",),
     },
     4: {
-        "Algorithm": ("needs", "optimizer_use"),
+        "Algorithm": ("compatible_work", "optimizer_use"),
         "AveragedMomentum": ("weight",),
         "Costless": ("value",),
         "DiPaCo": ("rescale",),
@@ -73,8 +73,8 @@ def upgrade_attributes(target: object, tree: Any, version: int, experiment: Expe
     """Convert the stored ``tree`` of ``target``, in place, to checkpoint format ``version``."""
     for part, fields, kind in _walk(target, tree):
         for name in ADDED.get(version, {}).get(kind, ()):
-            if name in vars(part) and name not in fields:
-                fields[name] = dump_state(getattr(part, name))
+            if name in vars(part) and get_key(part, name) not in fields:
+                fields[get_key(part, name)] = dump_state(getattr(part, name))
         if convert := CONVERTERS.get(version, {}).get(kind):
             convert(fields, experiment)
 
@@ -82,10 +82,10 @@ def upgrade_attributes(target: object, tree: Any, version: int, experiment: Expe
 def dump_as_of(target: object, version: int) -> Any:
     """Return the tree of ``target`` without the attributes added after format ``version``."""
     tree = dump_state(target)
-    for _, fields, kind in _walk(target, tree):
+    for part, fields, kind in _walk(target, tree):
         for added_in, added in ADDED.items():
             for name in added.get(kind, ()) if added_in > version else ():
-                fields.pop(name, None)
+                fields.pop(get_key(part, name), None)
     return tree
 
 

@@ -1,4 +1,4 @@
-"""Migrations of a run folder's experiment.toml.
+"""Migrations of a run folder's experiment.toml, and of a study's study.toml.
 
 A migration states explicitly what an earlier release implied, so that the experiment is built as
 it was then, and stays so when the file is written again in the current format.
@@ -24,7 +24,16 @@ def upgrade_settings(path: Path, stored: Table) -> Table:
     table = deepcopy(stored)
     table.pop(FORMAT_KEY, None)
     migrate_settings(table, found)
+    if isinstance(engine := table.get("engine"), dict) and engine.get("name") == "zmq":
+        engine.pop("metrics", None)  # an address, which is now given by --metrics
     return table
+
+
+def migrate_study(table: Table) -> None:
+    """Convert a study.toml's target, in place, if it has its metric and level under two keys."""
+    target = table.get("target")
+    if isinstance(target, dict) and "level" in target:
+        table["target"] = {target.get("metric", "loss"): target["level"]}
 
 
 def migrate_settings(table: Table, found: int) -> None:
@@ -46,9 +55,6 @@ def _upgrade_1_to_2(table: Table) -> None:
     table.setdefault(input_rules.KEY, input_rules.LEGACY)
     # Optimiser moments always travelled with each result.
     table["record"].setdefault("moments", True)
-    # The engine's deprecated ``metrics`` option was written even when it was empty.
-    if isinstance(engine := table.get("engine"), dict) and engine.get("metrics") == "":
-        del engine["metrics"]
     # ``stop.loss`` was the level of whichever metric ``stop.metric`` named.
     stop = table.get("stop", {})
     metric = stop.pop("metric", "loss")

@@ -10,7 +10,6 @@ from numpy.typing import NDArray
 
 from offbeat.core import shapes
 from offbeat.core.array_types import Array
-from offbeat.core.deprecation import old_names
 from offbeat.core.errors import ConfigError
 from offbeat.core.model_state import fetch_tensor
 from offbeat.core.tensors import allocate_host, to_device, to_numpy
@@ -277,6 +276,3 @@ def _find_local_part(p: DTensor, whole: Tensor) -> Tensor:
     from torch.distributed.tensor import distribute_tensor
 
     return distribute_tensor(whole, p.device_mesh, p.placements, src_data_rank=None).to_local()
-
-
-__getattr__ = old_names(__name__)

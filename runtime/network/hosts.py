@@ -10,7 +10,6 @@ from typing import Annotated, Any, NamedTuple
 import tomli_w
 from pydantic import AfterValidator, Field
 
-from offbeat.core.deprecation import old_names
 from offbeat.core.errors import ConfigError, suggest_name
 from offbeat.core.registry import settings
 from offbeat.core.toml_files import load_toml
@@ -336,6 +335,3 @@ def _find_conflicts(hosts: list[Host], server: Host | None, through: str) -> lis
         if node.port > 65535
     ]
     return mistakes
-
-
-__getattr__ = old_names(__name__)

@@ -8,9 +8,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from offbeat.core.deprecation import old_names
 from offbeat.core.errors import ConfigError, OffbeatError
-from offbeat.core.imports import import_optional
 from offbeat.core.logs import log
 from offbeat.core.registry import to_plain
 from offbeat.runtime.api.seed_groups import Comparison, write_curves
@@ -95,9 +93,9 @@ class StudyResult:
 
     def frame(self) -> "pandas.DataFrame":
         """Return ``rows`` as a pandas ``DataFrame``."""
-        module = import_optional("pandas", "report", "StudyResult.frame")
-        frame: pandas.DataFrame = module.DataFrame(self.rows)
-        return frame
+        import pandas
+
+        return pandas.DataFrame(self.rows)
 
     def report(self) -> Path:
         """Write report.html into the study's folder, and return its path."""
@@ -279,7 +277,6 @@ def study(
         sweep = Study.made(to_plain(store_graphs(source, graph_folder)), overrides, quick)
     else:
         sweep = Study.read(Path(source), overrides, quick)
-    import_optional("pyarrow", "report", "a study's table")  # fail now, not after hours of runs
     folder = find_study_folder(sweep.name, folder)
     if sweep.script is not None:  # its runs choose the tuned metric, which the result needs
         sweep = sweep.for_folder(folder)
@@ -363,6 +360,3 @@ def _write_files(result: StudyResult) -> None:
                 error,
                 exc_info=not isinstance(error, OffbeatError),
             )
-
-
-__getattr__ = old_names(__name__)

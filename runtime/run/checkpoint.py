@@ -19,7 +19,6 @@ from safetensors import SafetensorError, safe_open
 
 from offbeat.core import system
 from offbeat.core.atomic_files import PARTIAL
-from offbeat.core.deprecation import old_names
 from offbeat.core.errors import StorageError, is_transient
 from offbeat.core.logs import log, log_event
 from offbeat.core.state import insert_arrays
@@ -217,6 +216,3 @@ def _digest(tree: str, arrays: dict[str, NDArray]) -> str:
         digest.update(label_array(key, arrays[key].dtype, arrays[key].shape))
         digest.update(np.asarray(arrays[key], order="C").data)
     return digest.hexdigest()
-
-
-__getattr__ = old_names(__name__)

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from offbeat.core import defaults, input_rules
+from offbeat.core import input_rules
 from offbeat.core.errors import ConfigError
 from offbeat.core.tables import read_text
 from offbeat.core.toml_files import load_toml
@@ -12,6 +12,7 @@ from offbeat.runtime.experiment import files
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.loading import TRAINING_LOOP
 from offbeat.runtime.experiment.settings import Record
+from offbeat.runtime.formats import defaults
 from offbeat.runtime.formats.corrections import LAST_UNRECORDED_REVISION, REVISION
 from offbeat.runtime.formats.identity import drop_derived_total, upgrade_identity
 from offbeat.runtime.formats.originals import keep_originals
@@ -64,7 +65,7 @@ def read_original_rules(folder: Path) -> dict[str, Any]:
         revision = LAST_UNRECORDED_REVISION
     else:
         revision = REVISION
-    earlier = {defaults.KEY: defaults.find_release(revision)} if revision < REVISION else {}
+    earlier = {defaults.KEY: "0.1"} if revision <= LAST_UNRECORDED_REVISION else {}
     return {input_rules.KEY: rules, **earlier}
 
 

@@ -78,7 +78,7 @@ class ServerState:
         self.steps = scheduler.work.steps
         self.regions = scheduler.regions
         self.cancel = scheduler.cancel
-        self.transfer_model = self.carry = scheduler.transfer_model
+        self.transfer_model = scheduler.transfer_model
         self.speed = records.speed
         # Replaces some of a round's updates, in a fleet with Byzantine workers.
         self.forge_updates: Callable[[Server, dict[int, NDArray]], dict[int, NDArray]] | None = None
@@ -206,8 +206,6 @@ class ServerState:
     def apply_attacks(self, got: dict[int, NDArray]) -> dict[int, NDArray]:
         """Return a round's updates by worker, with those of Byzantine workers replaced."""
         return got if self.forge_updates is None else self.forge_updates(self, got)
-
-    answers = apply_attacks  # the name in earlier releases
 
     @property
     def sizes(self) -> NDArray:

@@ -59,7 +59,8 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("offbeat")
 
-JOB_FIELDS = ["kept" if name == "worker_state" else name for name in Job.__slots__]
+# A job's keys in a checkpoint, and the attribute behind each.
+JOB_FIELDS = {"kept" if name == "worker_state" else name: name for name in Job.__slots__}
 REQUIRED_JOB_FIELDS = [name for name in JOB_FIELDS if name not in ("buffers", "constants")]
 
 ServerEvent = Job | Left | Joined | Timer | TraceNote
@@ -574,7 +575,7 @@ class JobScheduler(ABC, Stateful):
         if self.lifecycle.tells_progress:
             state["arrived_s"] = self.arrived_s
         state["jobs"] = [
-            {key: getattr(job, key) for key in JOB_FIELDS if hasattr(job, key)}
+            {key: getattr(job, name) for key, name in JOB_FIELDS.items() if hasattr(job, name)}
             for job in self.jobs()
         ]
         if store.buffer_mean is not None:
@@ -629,8 +630,8 @@ class JobScheduler(ABC, Stateful):
 def _restore_job(fields: Mapping[str, Any]) -> Job:
     fields["x"].flags.writeable = False
     job = Job(0, 0, 0, fields["x"])
-    required = [name for name in REQUIRED_JOB_FIELDS if hasattr(job, name)]
+    required = [key for key in REQUIRED_JOB_FIELDS if hasattr(job, JOB_FIELDS[key])]
     check_keys("a job", fields, required, JOB_FIELDS)
     for key, value in fields.items():
-        setattr(job, key, value)
+        setattr(job, JOB_FIELDS[key], value)
     return job

@@ -9,7 +9,6 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from offbeat.core import defaults
 from offbeat.core.errors import ConfigError, OffbeatError
 from offbeat.core.registry import NonNegativeInt, settings
 from offbeat.runtime.api import api
@@ -135,7 +134,7 @@ def round_curve(values: list[float]) -> list[float]:
 def build_experiment(table: Table) -> Experiment:
     """Return the experiment of a cell's table; raise ConfigError if it describes several."""
     settings = {key: part for key, part in table.items() if key != "between"}
-    experiments = from_table({defaults.KEY: defaults.CURRENT, **settings})  # options are spelt out
+    experiments = from_table(settings)
     if len(experiments) != 1:
         raise ConfigError(
             f"A cell must be one experiment, but this is {len(experiments)}. Move lists to [grid]."

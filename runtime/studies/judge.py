@@ -3,7 +3,6 @@
 import math
 from collections.abc import Mapping, Sequence
 
-from offbeat.core.deprecation import load_wrapper
 from offbeat.core.errors import ConfigError, OffbeatError, suggest_name
 from offbeat.runtime.experiment import metrics
 from offbeat.runtime.experiment.experiment import Experiment
@@ -16,8 +15,6 @@ Score = tuple[float, float]  # lower is better; the second value breaks ties
 
 def parse_target(table: object) -> Target:
     """Return the target of a section such as ``{"accuracy": 0.9}``."""
-    if isinstance(table, Mapping) and "level" in table:
-        table = load_wrapper("target level")(table)
     if not isinstance(table, Mapping) or len(table) != 1:
         raise ConfigError(
             "target must have one metric and its level, as [target] accuracy = 0.9. The direction "

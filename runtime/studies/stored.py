@@ -8,6 +8,7 @@ from offbeat.core.atomic_files import write_atomically
 from offbeat.runtime.experiment.loading import read_toml
 from offbeat.runtime.formats.corrections import LAST_UNRECORDED_REVISION, list_corrections
 from offbeat.runtime.formats.originals import keep_originals
+from offbeat.runtime.formats.settings import migrate_study
 from offbeat.runtime.formats.versions import FORMAT_KEY, STUDY_FORMAT, read_format
 from offbeat.runtime.studies.lines import Done, Table
 
@@ -26,6 +27,7 @@ def read_study_table(folder: Path) -> Table:
     table = read_toml(folder / FILE)
     if read_format(folder / FILE, table, "study", STUDY_FORMAT) == 1:
         table[REVISION_KEY] = LAST_UNRECORDED_REVISION
+    migrate_study(table)
     return table
 
 

@@ -17,7 +17,7 @@ from itertools import product
 from pathlib import Path
 from typing import Any
 
-from offbeat.core import defaults, input_rules
+from offbeat.core import input_rules
 from offbeat.core.errors import ConfigError, suggest_name
 from offbeat.core.imports import forbid_code
 from offbeat.core.limits import MAX_CELLS, check_limit, check_nesting
@@ -28,6 +28,7 @@ from offbeat.runtime.experiment.components import make_part, make_settings
 from offbeat.runtime.experiment.fitting import Method, fit_settings
 from offbeat.runtime.experiment.loading import KEYS, read_toml
 from offbeat.runtime.experiment.overrides import check_unique_keys, set_key
+from offbeat.runtime.formats import defaults
 from offbeat.runtime.formats.corrections import LAST_UNRECORDED_REVISION, REVISION
 from offbeat.runtime.formats.versions import FORMAT_KEY
 from offbeat.runtime.studies import cell, race, script_metrics
@@ -693,8 +694,7 @@ def open_study(folder: Path) -> tuple[Study, Done]:
 
 def _choose_revision(table: Mapping[str, Any]) -> int:
     """Return the revision whose defaults a new study takes."""
-    named = get_section(table, "experiment").get(defaults.KEY, defaults.get_release())
-    return defaults.REVISIONS[defaults.parse_release(named, defaults.KEY)]
+    return defaults.find_revision(get_section(table, "experiment"))
 
 
 def build_rows(study: Study, cells: Sequence[tuple[Cell, Line]]) -> list[Row]:

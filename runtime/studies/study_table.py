@@ -9,13 +9,13 @@ from pathlib import Path
 from typing import Any
 
 from offbeat.algorithms.gossip import ALGORITHMS
-from offbeat.core.defaults import find_earlier_defaults
 from offbeat.core.errors import ConfigError, suggest_name
 from offbeat.core.limits import MAX_SEEDS, check_limit
 from offbeat.core.registry import Registry, parse_call
 from offbeat.runtime.experiment import files
 from offbeat.runtime.experiment.loading import KEYS
 from offbeat.runtime.experiment.overrides import apply_override
+from offbeat.runtime.formats.defaults import find_earlier_defaults
 from offbeat.runtime.studies.lines import Table
 from offbeat.runtime.studies.script_command import DDP, SCRIPT, is_script_table, locate_script
 from offbeat.topologies import TOPOLOGIES
@@ -192,11 +192,7 @@ def expand_part(part: str, given: object, revision: int) -> object:
         return given if args else {"name": name, **options}
     registry: Registry = PARTS[part]
     if isinstance(given, str):
-        name, args, options = parse_call(given, registry.kind)
-        parameters = list(inspect.signature(registry[name]).parameters)
-        if len(args) > len(parameters):
-            raise ConfigError(f'too many arguments in "{given}"; it takes {", ".join(parameters)}')
-        given = {"name": name, **dict(zip(parameters, args, strict=False)), **options}
+        given = registry.parse_table(given)
     if not isinstance(given, Mapping) or not isinstance(given.get("name"), str):
         return given
     return {**_find_defaults(part, given["name"], revision), **deepcopy(given)}
@@ -207,7 +203,7 @@ def _find_defaults(part: str, name: str, revision: int) -> Table:
     """Return a part's default options, except those that the experiment fills in."""
     parameters = inspect.signature(PARTS[part][name]).parameters
     defaults = {key: parameter.default for key, parameter in parameters.items()}
-    defaults |= find_earlier_defaults(PARTS[part].kind, name, revision)
+    defaults |= find_earlier_defaults(part, name, revision)
     return {
         key: default
         for key, default in defaults.items()

@@ -9,7 +9,6 @@ from typing import Any, Literal
 import numpy as np
 
 from offbeat.core.errors import ConfigError, StorageError, suggest_name
-from offbeat.core.imports import import_optional
 from offbeat.core.registry import Finite, Spec, settings
 from offbeat.runtime.api.seed_tables import disarm_formula
 from offbeat.runtime.experiment import metrics
@@ -164,7 +163,9 @@ def write(rows: Sequence[Row], path: Path) -> Path:
         ConfigError: The path has another suffix.
         StorageError: The file cannot be written.
     """
-    pyarrow = import_optional("pyarrow", "report", "a study's table")
+    import pyarrow.csv
+    import pyarrow.parquet
+
     if path.suffix.lower() not in (".csv", ".parquet"):
         raise ConfigError(f"{path}: a study's rows can be written only as .csv or .parquet.")
     columns = {}
@@ -182,9 +183,9 @@ def write(rows: Sequence[Row], path: Path) -> Path:
     table = pyarrow.table(columns)
     try:
         if path.suffix.lower() == ".csv":
-            import_optional("pyarrow.csv", "report", "a study's table").write_csv(table, path)
+            pyarrow.csv.write_csv(table, path)
         else:
-            import_optional("pyarrow.parquet", "report", "a study's table").write_table(table, path)
+            pyarrow.parquet.write_table(table, path)
     except OSError as error:
         raise StorageError(f"{path}: cannot be written ({error})") from None
     return path

@@ -82,7 +82,7 @@ class OwnTask:
 class OwnWork:
     steps = 1
 
-    def keep(self, n, x):
+    def init_state(self, n, x):
         return {"sum": np.zeros((n, len(x)), x.dtype)}
 
     def update(self, task, x, worker, draw, steps, kept):
@@ -209,7 +209,7 @@ def with_overrides(kind, **other):
         ),
         ({"task": without(OwnTask, "evaluate")}, "Less is not a.*: it has no evaluate"),
         ({"task": without(OwnTask, "dim")}, "Less is not a.*: it has no dim"),
-        ({"work": without(OwnWork, "keep")}, "Less is not a.*: it has no init_state"),
+        ({"work": without(OwnWork, "init_state")}, "Less is not a.*: it has no init_state"),
         ({"work": without(OwnWork, "steps")}, "Less is not a.*: it has no steps"),
     ],
 )

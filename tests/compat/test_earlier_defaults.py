@@ -1,6 +1,7 @@
-"""Programs, files and restarted servers can have the defaults of an earlier release."""
+"""Studies, files and restarted servers can have the defaults of an earlier release."""
 
 import ast
+import inspect
 import json
 import tomllib
 from pathlib import Path
@@ -10,87 +11,58 @@ import tomli_w
 
 import offbeat
 from offbeat.algorithms.base import ALGORITHMS
-from offbeat.algorithms.server.savic import Savic, savic
-from offbeat.core.defaults import EARLIER_DEFAULTS
 from offbeat.core.errors import ConfigError
-from offbeat.deploy.plan import plan
 from offbeat.runtime.api.api import load_experiment, read_checkpoint
 from offbeat.runtime.experiment.loading import from_table, read
 from offbeat.runtime.run import folders
 from offbeat.runtime.studies.study import Study
+from offbeat.runtime.studies.study_table import PARTS, expand_part
 from offbeat.workers.work.contract import WORK
 
-RELEASES = Path(__file__).parent / "releases"
+RECORDED = json.loads((Path(__file__).parent / "recorded_defaults.json").read_text())
 REGISTRIES = {"algorithm": ALGORITHMS, "work": WORK}
-CHANGED = sorted(EARLIER_DEFAULTS[4])
-ASYNC = "least-squares", "async-local-sgd", "4 1..4"
-STEPS = {"stop": {"steps": 12}}
 
 
 def read_defaults(release, key):
-    """Return the defaults that the snapshot of a release has for a registered part."""
-    texts = json.loads((RELEASES / release / "surface.json").read_text())["registries"].get(key, [])
-    pairs = [text.split("=", 1) for text in texts if "=" in text]
-    return {name: ast.literal_eval(value) for name, value in pairs if value not in ("...", "inf")}
+    """Return the defaults that a release had for a registered part."""
+    texts = RECORDED[release].get(key, {})
+    return {name: ast.literal_eval(text) for name, text in texts.items() if text != "inf"}
 
 
-@pytest.fixture
-def old_defaults(monkeypatch):
-    monkeypatch.setenv("OFFBEAT_DEFAULTS", "0.1")
+@pytest.mark.parametrize(("release", "revision"), [("ba5da97", 3), ("f6812d40", 9)])
+def test_a_stored_study_gets_every_default_that_its_release_had(release, revision):
+    changed = []
+    for key, texts in RECORDED[release].items():
+        part, name = key.split()
+        now = expand_part(part, name, revision)
+        parameters = inspect.signature(PARTS[part][name]).parameters
+        for option, text in texts.items():
+            is_retired = option not in parameters
+            if not is_retired and repr(now.get(option)) != text:
+                changed.append(f"{key}: {option} was {text}")
+    assert changed == []
 
 
-@pytest.mark.parametrize("key", CHANGED)
-def test_the_variable_gives_each_part_the_defaults_of_the_snapshot(key, old_defaults):
-    kind, name = key.split()
-    options = REGISTRIES[kind].parse(name).spec.options
-    expected = read_defaults("ba5da97", key)
-    assert {option: options[option] for option in expected} == expected
+@pytest.mark.parametrize("given", ["savic", "savic(steps=3)", {"name": "savic"}, ["savic"]])
+def test_a_file_can_ask_for_the_first_defaults(given):
+    table = {"task": "quadratic(5)", "algorithm": given}
+    assert from_table(table)[0].algorithm.spec.options["lr"] == 0.001
+    assert from_table(table | {"defaults": "0.1"})[-1].algorithm.spec.options["lr"] == 0.01
 
 
-def test_it_reaches_factories_classes_and_nested_parts_but_not_given_options(old_defaults):
-    assert savic().spec.options["lr"] == 0.01
-    assert Savic().compatible_work == savic(0.01).compatible_work
-    assert savic(0.5).spec.options["lr"] == savic(lr=0.5).spec.options["lr"] == 0.5
-    nested = ALGORITHMS.parse("robust(method='clip-local-gdj')")
-    assert nested.c0 == 30
+def test_a_given_option_overrides_an_earlier_default():
+    (experiment,) = from_table({"task": "quadratic(5)", "algorithm": "savic(0.5)", "defaults": 0.1})
+    assert experiment.algorithm.spec.options["lr"] == 0.5
 
 
-def test_a_run_with_the_variable_equals_one_with_the_old_values(monkeypatch, tmp_path):
-    today = offbeat.run(*ASYNC, **STEPS)
-    explicit = offbeat.run(ASYNC[0], "async-local-sgd(lr=0.7, grace_s=0.0)", ASYNC[2], **STEPS)
-    monkeypatch.setenv("OFFBEAT_DEFAULTS", "0.1")
-    old = offbeat.run(*ASYNC, stop={"steps": 6}, folder=tmp_path / "run")
-    monkeypatch.delenv("OFFBEAT_DEFAULTS")
-    resumed = offbeat.resume(old.folder, overrides=["stop.steps=12"])
-    assert resumed.x.tolist() == explicit.x.tolist() != today.x.tolist()
-
-
-def test_a_stored_run_ignores_the_variable(monkeypatch, tmp_path):
-    whole = offbeat.run(*ASYNC, **STEPS)
-    offbeat.run(*ASYNC, stop={"steps": 6}, folder=tmp_path / "run")
-    monkeypatch.setenv("OFFBEAT_DEFAULTS", "0.1")
-    resumed = offbeat.resume(tmp_path / "run", overrides=["stop.steps=12"])
-    assert resumed.x.tolist() == whole.x.tolist()
-
-
-def test_a_new_study_takes_the_old_defaults(old_defaults):
-    study = Study({"experiment": {"task": "quadratic(5)", "algorithm": "savic"}})
+def test_a_new_study_can_ask_for_the_first_defaults():
+    study = Study({"experiment": {"task": "quadratic(5)", "algorithm": "savic", "defaults": "0.1"}})
     assert study.base["algorithm"]["lr"] == 0.01
 
 
-def test_a_recipe_carries_the_variable_to_its_machines(monkeypatch, tmp_path):
-    file = tmp_path / "run.toml"
-    file.write_text('task = "quadratic(5)"\nalgorithm = "eager-diloco"\n[fleet]\nworkers = 2\n')
-    monkeypatch.setenv("OFFBEAT_DEFAULTS", "0.1")
-    text = plan(file).text
-    monkeypatch.delenv("OFFBEAT_DEFAULTS")
-    assert from_table(tomllib.loads(text))[0].algorithm.spec.options["lr"] == 0.7
-
-
-def test_an_unknown_release_is_refused(monkeypatch):
-    monkeypatch.setenv("OFFBEAT_DEFAULTS", "old")
-    with pytest.raises(ConfigError, match='OFFBEAT_DEFAULTS: "old" is not a release'):
-        offbeat.run(*ASYNC, **STEPS)
+def test_an_unknown_release_is_refused():
+    with pytest.raises(ConfigError, match='defaults: "old" is not a release'):
+        from_table({"task": "quadratic(5)", "algorithm": "savic", "defaults": "old"})
 
 
 def write_short_file(release, folder, file):
@@ -104,11 +76,10 @@ def write_short_file(release, folder, file):
 
 
 @pytest.mark.each(7)
-@pytest.mark.filterwarnings("ignore:muloco with a compressor")
 @pytest.mark.parametrize("release", ["4b9d885", "ba5da97"])
 @pytest.mark.parametrize(
     "name",
-    ["delayed-nesterov", "async-local-sgd", "eager-diloco", "muloco", "compressor-topk", "torch"],
+    ["delayed-nesterov", "async-local-sgd", "eager-diloco", "compressor-topk", "torch"],
 )
 def test_the_same_file_matches_an_old_folder_before_and_after_it_continues(
     release, name, stored, tmp_path

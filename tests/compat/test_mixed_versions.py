@@ -5,7 +5,6 @@ import subprocess
 import sys
 from importlib.metadata import version
 
-import msgspec
 import numpy as np
 import pytest
 from compat.tools.write_fixtures import ROOT, export_release
@@ -15,7 +14,6 @@ from offbeat.runtime.experiment.engines import Liveness
 from offbeat.runtime.network.protocol import messages, wire
 from offbeat.runtime.network.protocol.mismatch import describe_mismatch
 from offbeat.runtime.network.protocol.server import ServerProtocol
-from offbeat.runtime.network.protocol.worker import WorkerProtocol
 
 EXPERIMENT = """task = "quadratic(5)"
 algorithm = "pure"
@@ -35,14 +33,7 @@ def test_the_older_side_is_the_one_to_upgrade(worker, server, advice):
     assert describe_mismatch("the worker", worker, "the server", server).endswith(advice)
 
 
-def test_a_hello_has_the_fields_that_the_first_release_reads():
-    worker = WorkerProtocol("w", 7, "0.2.0", "here", 0.0)
-    worker.tick(0.0)
-    body = msgspec.msgpack.decode(worker.outbox[0][0])[-1]
-    assert msgspec.msgpack.decode(body) == [7, "0.2.0", "here"]
-
-
-def test_a_refusal_has_the_fields_that_the_first_release_reads():
+def test_a_refusal_has_the_fields_that_every_release_reads():
     assert messages.Refusal.__struct_fields__ == ("nonce", "why", "retry_s", "replaced")
 
 
@@ -56,13 +47,6 @@ def test_a_later_hello_with_more_fields_is_refused_by_its_version():
     assert refusal.retry_s < 0
 
 
-def test_a_worker_adds_the_advice_that_an_old_server_omits():
-    worker = WorkerProtocol("w", 7, "0.2.0", "here", 0.0)
-    (refusal,) = wire.split_message("refusal", (7, "it runs offbeat 0.2.0, the server 0.1.0", -1.0))
-    worker.receive(wire.pack(refusal, "run", "server", 1), 0.0)
-    assert str(worker.error).endswith("Upgrade the server to 0.2.0.")
-
-
 def start(environment, folder, *words):
     module, function = environment["OFFBEAT_ENTRY_POINT"].split(":")
     command = [sys.executable, "-c", f"from {module} import {function}; {function}()", *words]
@@ -72,7 +56,7 @@ def start(environment, folder, *words):
 
 @pytest.mark.soak
 @pytest.mark.parametrize("older", ["worker", "server"])
-@pytest.mark.parametrize("release", ["4b9d885", "ba5da97"])
+@pytest.mark.parametrize("release", ["190e5488", "4edfb115"])
 def test_a_real_earlier_release_meets_this_one(tmp_path, release, older):
     if subprocess.run(["git", "cat-file", "-e", release], cwd=ROOT).returncode:
         pytest.skip("this checkout has no history")
@@ -91,5 +75,5 @@ def test_a_real_earlier_release_meets_this_one(tmp_path, release, older):
             server.terminate()
         server_output = server.communicate(timeout=60)[0]
     assert f"Upgrade the {older} to {version('offbeat')}." in worker_output
-    assert "0.1.0" in server_output
+    assert "runs offbeat" in server_output
     assert version("offbeat") in server_output

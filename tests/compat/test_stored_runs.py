@@ -7,6 +7,9 @@ which the same releases stored.
 """
 
 import json
+import os
+import subprocess
+import sys
 import tomllib
 from pathlib import Path
 
@@ -20,8 +23,6 @@ from offbeat.runtime.api import api
 from offbeat.runtime.formats.versions import CHECKPOINT_FORMAT, RUN_FORMAT
 from offbeat.runtime.report import report, whatif
 from offbeat.runtime.run import checkpoint
-
-pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")  # of the options they used
 
 FIXTURES = Path(__file__).parent / "releases"
 EXPECTED = {
@@ -41,6 +42,9 @@ FORMATS = {  # of each release's checkpoints, the oldest first
     "4edfb115": 6,
 }
 RUNS = [(release, name) for release, runs in EXPECTED.items() for name in runs]
+if sys.version_info[:2] != (3, 11):  # a pickled function has the bytecode of one Python version
+    RUNS = [run for run in RUNS if run[1] != "graph-function"]
+WITH_ENGINES = [release for release in EXPECTED if release.endswith("/engines")]
 VIRTUAL = [run for run in RUNS if "real" not in EXPECTED[run[0]][run[1]]]
 REAL = [run for run in RUNS if run not in VIRTUAL]
 TIED = [run for run in RUNS if run[1] in EXPECTED.get(f"{run[0]}/tie-free", ())]
@@ -181,7 +185,7 @@ def test_rounding_decides_no_choice_of_top_k(stored, monkeypatch, release, name)
 
 @pytest.mark.each(9)
 @pytest.mark.parametrize(("release", "name"), [run for run in REAL if run not in TIED])
-def test_a_zeromq_run_replays(stored, release, name):
+def test_a_real_run_replays(stored, release, name):
     folder = stored(release, f"runs/{name}")
     np.testing.assert_array_equal(
         api.read_recorded_model(folder), EXPECTED[release][name]["stored"]["x"]
@@ -192,7 +196,7 @@ def test_a_zeromq_run_replays(stored, release, name):
 
 @pytest.mark.wide
 @pytest.mark.parametrize(("release", "name"), [run for run in REAL if "midway-" not in run[1]])
-def test_a_zeromq_run_continues(stored, release, name):
+def test_a_real_run_continues(stored, release, name):
     expected, folder = EXPECTED[release][name], stored(release, f"runs/{name}")
     trace = (folder / "trace.jsonl").read_bytes()
     step = api.read_checkpoint(folder)["step"]
@@ -201,6 +205,37 @@ def test_a_zeromq_run_continues(stored, release, name):
     assert (folder / "trace.jsonl").read_bytes().startswith(trace)
     if not is_corrected(continued):
         assert_same_model(offbeat.replay(folder).x, continued.x)
+
+
+@pytest.mark.each(2)
+@pytest.mark.parametrize("release", WITH_ENGINES)
+def test_a_run_of_the_torch_engine_continues_under_torchrun(stored, release):
+    expected = api.read_recorded_model(stored(release, "torch-engine-continued"))
+    folder = stored(release, "torch-engine")
+    assert offbeat.resume(folder).final["step"] == 24
+    torchrun = "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"
+    command = [sys.executable, "-m", *torchrun, "--nproc-per-node=2", "ranks.py", folder]
+    subprocess.run(command, env=os.environ | {"GLOO_SOCKET_IFNAME": "lo"}, check=True)
+    assert_same_model(api.read_recorded_model(folder), expected)
+
+
+@pytest.mark.parametrize("run", [run for run in RUNS if run[1] == "graph-function"], ids="-".join)
+def test_a_pickled_graph_function_gives_the_rounds_that_were_not_stored(stored, run):
+    topology = api.load_experiment(stored(run[0], "runs/graph-function")).topology
+    assert topology.stored_rounds < 99
+    assert [topology.graph(k).number_of_edges() for k in (99, 100)] == [3, 4]  # a star, a ring
+
+
+@pytest.mark.parametrize("release", ["4b9d885", "4edfb115"])
+@pytest.mark.parametrize("name", ["muloco-compressor", "diloco-gradient-work"])
+def test_a_retired_method_continues_twice_but_starts_no_new_run(stored, release, name):
+    expected, folder = EXPECTED[release][name], stored(release, f"runs/{name}")
+    offbeat.resume(folder, overrides=["stop.steps=30"], progress=False)
+    continued = offbeat.resume(folder, overrides=expected["overrides"], progress=False)
+    assert_same_model(continued.x, expected["continued"]["x"])
+    table = tomllib.loads((folder / "experiment.toml").read_text())
+    with pytest.raises(offbeat.ConfigError, match=r"compressor|its workers must do"):
+        offbeat.run(table["task"], table["algorithm"], 4, work=table["work"])
 
 
 @pytest.mark.each(3)

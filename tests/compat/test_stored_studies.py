@@ -23,8 +23,6 @@ from offbeat.runtime.report import report
 from offbeat.runtime.studies.stored import describe_corrected_cells
 from offbeat.runtime.studies.study import open_study
 
-pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")  # of the options they used
-
 RELEASES = sorted(
     path.parent.name for path in Path(__file__).parent.glob("releases/*/expected.json")
 )

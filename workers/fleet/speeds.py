@@ -20,7 +20,6 @@ from numpy.typing import NDArray
 from pydantic import BeforeValidator, Field
 
 from offbeat.core import input_rules
-from offbeat.core.deprecation import old_names
 from offbeat.core.errors import ConfigError
 from offbeat.core.randomness import rng
 from offbeat.core.registry import PYTHON_OBJECT_PREFIX, NonNegative, Positive, Reads, Registry, Spec
@@ -480,6 +479,3 @@ def parse(text: str | float | list[float]) -> Law:
     if isinstance(text, str) and not re.match(r"\s*[-+.]?\d", text):
         return SPEEDS.parse(quote_quantities(text))
     return constant(mean=text.strip() if isinstance(text, str) else float(text))
-
-
-__getattr__ = old_names(__name__)

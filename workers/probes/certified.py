@@ -22,7 +22,7 @@ from scipy.special import betaincinv, ndtri
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import NonNegative, Positive, PositiveInt, Share
 from offbeat.workers.probes.contract import PROBES, Probe
-from offbeat.workers.tasks.contract import CORRECT_PREDICTIONS, Task
+from offbeat.workers.tasks.contract import Task
 
 __all__ = ["Certify", "certify", "radius"]
 
@@ -58,8 +58,7 @@ class Certify(Probe):
     def radii(self, task: Task, x: NDArray, worker: int | None) -> NDArray:
         """Return each sample's certified radius ``[N]``, valid with probability 1 - risk."""
         correct: Any = [
-            CORRECT_PREDICTIONS.find(task)(x, worker, self.sigma, draw)
-            for draw in range(self.draws)
+            task.correct_predictions(x, worker, self.sigma, draw) for draw in range(self.draws)
         ]
         if correct[0] is None:
             raise ConfigError("certify: the task is not a classifier. Use logistic or mlp.")

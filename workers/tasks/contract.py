@@ -10,10 +10,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.core.array_types import Array
-from offbeat.core.deprecation import old_names
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import Registry, Spec
-from offbeat.core.renamed_members import RenamedAttribute, RenamedMethod, renamed_members
 from offbeat.workers.tasks.torch.buffers import BufferLayout
 
 __all__ = ["Task", "lacking"]
@@ -28,15 +26,7 @@ TEST = "test"
 # A metric on one of these data sets is named after it, as "test_loss" is.
 SPLIT_PREFIXES = (f"{VALIDATION}_", f"{TEST}_")
 
-PROX = RenamedMethod("nearest", "prox", ("z", "y", "rho", "worker"))
-CORRECT_PREDICTIONS = RenamedMethod(
-    "right", "correct_predictions", ("x", "worker", "noise", "draw")
-)
-PREFETCH = RenamedMethod("expect", "prefetch", ("worker", "draw"))
-ON_DEVICE = RenamedAttribute("apart", "computes_on_device")
 
-
-@renamed_members(PROX, CORRECT_PREDICTIONS, PREFETCH, ON_DEVICE)
 class Task(ABC):
     """An objective f(x) = (1/n) sum_i f_i(x), where worker i holds f_i and x is a flat vector.
 
@@ -190,8 +180,5 @@ def lacking(task: object, name: str, what: str) -> ConfigError:
     """
     spec = getattr(task, "spec", None)
     task_name = spec.name if spec else type(task).__name__
-    alternatives = TASKS_WITH_ORACLE[PROX.new if name == PROX.old else name]
+    alternatives = TASKS_WITH_ORACLE[name]
     return ConfigError(f"{task_name} does not provide {what} ({name}). Use {alternatives}.")
-
-
-__getattr__ = old_names(__name__)

@@ -12,7 +12,7 @@ from offbeat.core.errors import ConfigError
 from offbeat.core.randomness import rng
 from offbeat.workers.data.partition import held
 from offbeat.workers.tasks import newton
-from offbeat.workers.tasks.contract import CORRECT_PREDICTIONS, HELD_OUT, TRAIN, Task
+from offbeat.workers.tasks.contract import HELD_OUT, TRAIN, Task
 from offbeat.workers.tasks.isolation import is_builtin
 from offbeat.workers.tasks.shards import Features, Inputs, Shards, scaled, stretch
 
@@ -248,7 +248,7 @@ class EmpiricalRisk(Task):
             losses, gradients, (correct,) = model.judged(batch, a, y, self._weights)
         else:
             losses, gradients = model.gradient(batch, a, y, self._weights)
-            correct = CORRECT_PREDICTIONS.find(self)(x)
+            correct = self.correct_predictions(x)
         losses = self._regularise(batch, losses, gradients)
         return {
             "loss": float(losses[0]),

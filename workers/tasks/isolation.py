@@ -11,15 +11,10 @@ from numpy.typing import NDArray
 
 from offbeat.core.array_types import ArrayT
 from offbeat.core.errors import ConfigError
-from offbeat.core.renamed_members import renamed_members
 from offbeat.core.tensors import concatenate
 from offbeat.core.trial import BATCHES
 from offbeat.workers.tasks.contract import (
-    CORRECT_PREDICTIONS,
-    ON_DEVICE,
     ORACLES,
-    PREFETCH,
-    PROX,
     Task,
     lacking,
 )
@@ -79,7 +74,6 @@ def copied(part: Value) -> Value:
     return deepcopy(part)
 
 
-@renamed_members(PROX, CORRECT_PREDICTIONS, PREFETCH, wraps="task")
 class Guarded(Task):
     """Wraps a custom task so that it shares no arrays with the run, and runs in one thread.
 
@@ -102,7 +96,7 @@ class Guarded(Task):
 
     @property
     def computes_on_device(self) -> bool:
-        return bool(ON_DEVICE.find(self.task))
+        return bool(getattr(self.task, "computes_on_device", False))
 
     def initial(self, seed: int) -> NDArray:
         return deepcopy(self.task.initial(seed))
@@ -129,13 +123,13 @@ class Guarded(Task):
         return self._call_oracle("hessian", getattr(self.task, "hessian", None), x, v, worker, draw)
 
     def prox(self, z: ArrayT, y: ArrayT, rho: float, worker: NDArray) -> ArrayT:
-        return self._call_oracle("prox", PROX.find(self.task), z, y, rho, worker)
+        return self._call_oracle("prox", getattr(self.task, "prox", None), z, y, rho, worker)
 
     @synchronized
     def correct_predictions(
         self, x: NDArray, worker: int | None = None, noise: float = 0.0, draw: int = 0
     ) -> NDArray | None:
-        method = CORRECT_PREDICTIONS.find(self.task)
+        method = getattr(self.task, "correct_predictions", None)
         return None if method is None else deepcopy(method(deepcopy(x), worker, noise, draw))
 
     @synchronized

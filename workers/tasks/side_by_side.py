@@ -8,7 +8,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.core.errors import Diverged
-from offbeat.workers.tasks.contract import PREFETCH, Task
+from offbeat.workers.tasks.contract import Task
 
 __all__ = ["SideBySide"]
 
@@ -68,7 +68,7 @@ class SideBySide(Task):
 
     def prefetch(self, worker: NDArray, draw: NDArray) -> None:
         for task, m in self._calls:
-            PREFETCH.find(task)(worker.repeat(m), draw.repeat(m))
+            task.prefetch(worker.repeat(m), draw.repeat(m))
 
     def evaluate(self, x: NDArray) -> dict[str, float]:
         """Return each model's metrics, with its index as a prefix: "0:loss".

@@ -10,9 +10,8 @@ from numpy.typing import NDArray
 from offbeat.core.array_types import Array
 from offbeat.core.errors import ConfigError
 from offbeat.core.missing_gradients import add_weight_decay
-from offbeat.core.renamed_members import renamed_members
 from offbeat.core.tensors import is_tensor
-from offbeat.workers.tasks.contract import PROX, Task
+from offbeat.workers.tasks.contract import Task
 
 __all__: list[str] = []
 
@@ -29,7 +28,6 @@ class TaskView:
         return getattr(self._viewed, name)
 
 
-@renamed_members(PROX)
 class WithWeightDecay(TaskView):
     """Adds ``weight_decay * x`` to every gradient, as ``torch.optim.SGD`` does; not to the loss."""
 
@@ -70,7 +68,7 @@ class WithWeightDecay(TaskView):
                 "local problems exactly. Use the task's l2 option instead."
             )
         both = rho + self._weight_decay  # the two quadratic terms merge into one
-        return PROX.find(self._viewed)(z, y * (rho / both), both, worker)
+        return self._viewed.prox(z, y * (rho / both), both, worker)
 
 
 class Unweighted(TaskView):

@@ -8,16 +8,13 @@ if TYPE_CHECKING:
     from offbeat.workers.work.contract import (
         WORK,
         Gradient,
-        Kept,
         OwnLoop,
         Work,
         WorkerState,
         as_work,
         gradient,
-        hears,
         own_loop,
         updated,
-        width,
     )
     from offbeat.workers.work.optimizers.builtin import (
         SGD,
@@ -32,7 +29,7 @@ if TYPE_CHECKING:
         orthogonal,
         sgd,
     )
-    from offbeat.workers.work.optimizers.contract import INNERS, Inner, InnerOptimizer
+    from offbeat.workers.work.optimizers.contract import INNERS, InnerOptimizer
     from offbeat.workers.work.steps import LocalSteps, local_steps
 else:
     __getattr__ = export_lazily(
@@ -45,9 +42,7 @@ __all__ = [
     "WORK",
     "AdamW",
     "Gradient",
-    "Inner",
     "InnerOptimizer",
-    "Kept",
     "LocalSteps",
     "MomentumSGD",
     "Muon",
@@ -59,7 +54,6 @@ __all__ = [
     "as_work",
     "column",
     "gradient",
-    "hears",
     "local_steps",
     "momentum",
     "muon",
@@ -67,5 +61,4 @@ __all__ = [
     "own_loop",
     "sgd",
     "updated",
-    "width",
 ]

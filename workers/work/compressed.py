@@ -29,7 +29,7 @@ from offbeat.core.registry import Seed
 from offbeat.core.tensors import get_device, get_namespace, is_finite, is_tensor, to_numpy
 from offbeat.workers.feedback import FEEDBACK, Feedback, Jobs, beside
 from offbeat.workers.layout import find_tensor_shapes
-from offbeat.workers.tasks.contract import ON_DEVICE, Task
+from offbeat.workers.tasks.contract import Task
 from offbeat.workers.work.contract import (
     WORK,
     OwnLoop,
@@ -128,7 +128,7 @@ class Compressed(Work):
 
     def there(self, task: Task) -> bool:
         """Return whether the updates of ``task`` are compressed on its device."""
-        return self.compressor.compresses_on_device and ON_DEVICE.find(task)
+        return self.compressor.compresses_on_device and task.computes_on_device
 
     def update(
         self,

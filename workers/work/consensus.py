@@ -5,7 +5,7 @@ from numpy.typing import NDArray
 
 from offbeat.core.registry import Positive
 from offbeat.core.tensors import to_numpy
-from offbeat.workers.tasks.contract import PROX, Task
+from offbeat.workers.tasks.contract import Task
 from offbeat.workers.work.contract import WORK, WorkerState
 from offbeat.workers.work.corrected import Corrected
 
@@ -39,7 +39,7 @@ class ConsensusSteps(Corrected):
         x = to_numpy(x)
         previous_sum = to_numpy(kept["sum"])
         dual = previous_sum - x
-        u = PROX.find(task)(np.zeros_like(x), x - dual, self.rho, worker)
+        u = task.prox(np.zeros_like(x), x - dual, self.rho, worker)
         total: NDArray = (u + dual).astype(x.dtype)
         kept["sum"] = total
         return task.full(u, worker)[0], x - total

@@ -16,10 +16,8 @@ from typing import Any, Self, cast
 from numpy.typing import NDArray
 
 from offbeat.core.array_types import Array, ArrayT, as_declared
-from offbeat.core.deprecation import old_names
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import PositiveInt, Registry, Spec
-from offbeat.core.renamed_members import RenamedMethod, renamed_members
 from offbeat.core.tensors import get_namespace, is_tensor
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.tasks.external import ELSEWHERE
@@ -32,26 +30,18 @@ __all__ = [
     "WorkerState",
     "as_work",
     "gradient",
-    "hears",
     "own_loop",
     "updated",
-    "width",
 ]
 
 WORK = Registry("work", has_catalog=True)
 
 WorkerState = dict[str, NDArray]
 """State that workers keep between jobs: name -> array with one row per worker."""
-Kept = WorkerState  # the name in earlier releases
 TENSORS = "optimizer"  # the key of a torch optimiser's moments in it
 SCALARS = "optimizer.scalars"  # and of its step counts and the like
 
-INIT_STATE = RenamedMethod("keep", "init_state", ("n", "x"))
-SERVER_INPUT_SHAPES = RenamedMethod("hears", "server_input_shapes", ("d",))
-UPDATE_SIZE = RenamedMethod("width", "update_size", ("d",))
 
-
-@renamed_members(INIT_STATE, SERVER_INPUT_SHAPES, UPDATE_SIZE)
 class Work(ABC):
     """Base class of local update rules. A subclass implements ``update``.
 
@@ -177,7 +167,6 @@ class PersonalizedWork(Work):
         """Return the metrics of ``models [n, d]``, which replace those of the server's model."""
 
 
-@renamed_members(INIT_STATE, SERVER_INPUT_SHAPES, UPDATE_SIZE, wraps="_original")
 class AdaptedWork(Work):
     """Presents a duck-typed update rule as a ``Work``. Other attributes are forwarded to it."""
 
@@ -212,15 +201,15 @@ class AdaptedWork(Work):
         return not hasattr(self._original, "reads")
 
     def init_state(self, n: int, x: NDArray) -> WorkerState:
-        method = INIT_STATE.find(self._original)
+        method = getattr(self._original, "init_state", None)
         return {} if method is None else method(n, x)
 
     def server_input_shapes(self, d: int) -> dict[str, tuple[int, ...]]:
-        method = SERVER_INPUT_SHAPES.find(self._original)
+        method = getattr(self._original, "server_input_shapes", None)
         return {} if method is None else method(d)
 
     def update_size(self, d: int) -> int:
-        method = UPDATE_SIZE.find(self._original)
+        method = getattr(self._original, "update_size", None)
         return d if method is None else int(method(d))
 
     def reads(self, task: Task, x: NDArray, shard: int, note: WorkerState) -> NDArray:
@@ -246,10 +235,7 @@ def as_work(given: object) -> Work:
 
 def list_missing_members(given: object) -> list[str]:
     """Return the names of the members that a duck-typed update rule needs but lacks."""
-    missing = [name for name in ("steps", "update") if not hasattr(given, name)]
-    if INIT_STATE.find(given) is None:
-        missing.append("init_state")
-    return missing
+    return [name for name in ("steps", "update", "init_state") if not hasattr(given, name)]
 
 
 def iter_layers(work: Work) -> Iterator[Work]:
@@ -281,22 +267,18 @@ def count_held_bytes(rows: Array) -> int:
 
 
 def make_worker_state(work: object, n: int, x: NDArray) -> WorkerState:
-    """Return ``init_state(n, x)`` of any update rule, including a duck-typed or older one."""
-    return INIT_STATE.find(as_work(work))(n, x)
+    """Return ``init_state(n, x)`` of any update rule, including a duck-typed one."""
+    return as_work(work).init_state(n, x)
 
 
 def get_server_input_shapes(work: object, d: int) -> dict[str, tuple[int, ...]]:
-    """Return ``server_input_shapes(d)`` of any update rule, including a duck-typed or older one."""
-    return SERVER_INPUT_SHAPES.find(as_work(work))(d)
+    """Return ``server_input_shapes(d)`` of any update rule, including a duck-typed one."""
+    return as_work(work).server_input_shapes(d)
 
 
 def get_update_size(work: object, d: int) -> int:
-    """Return ``update_size(d)`` of any update rule, including a duck-typed or older one."""
-    return int(UPDATE_SIZE.find(as_work(work))(d))
-
-
-hears = get_server_input_shapes  # these two are the names in earlier releases
-width = get_update_size
+    """Return ``update_size(d)`` of any update rule, including a duck-typed one."""
+    return int(as_work(work).update_size(d))
 
 
 def updated(
@@ -388,6 +370,3 @@ def own_loop(*, steps: PositiveInt = 50, loop: str = "") -> OwnLoop:
     if loop and not re.fullmatch(r"[\w.]+:\w+", loop):
         raise ConfigError(f'own-loop: loop = "{loop}" is not a function. Write "module:function".')
     return OwnLoop(steps, loop)
-
-
-__getattr__ = old_names(__name__)

@@ -15,7 +15,7 @@ from offbeat.core.array_types import Array, ArrayT, as_declared
 from offbeat.core.deadline import check_deadline
 from offbeat.core.registry import NonNegative, Positive, PositiveInt, Share
 from offbeat.core.tensors import get_namespace, is_tensor, to_device, to_numpy
-from offbeat.workers.tasks.contract import ON_DEVICE, Task
+from offbeat.workers.tasks.contract import Task
 from offbeat.workers.tasks.views import weight_updates
 from offbeat.workers.work.contract import WORK, Corrected, WorkerState, get_update_size, updated
 from offbeat.workers.work.steps import CORRECTION, GRADIENT_SUM
@@ -70,7 +70,7 @@ def walked(
 
 def slope(task: Task, y: ArrayT, worker: NDArray, draw: NDArray) -> tuple[NDArray, ArrayT]:
     """Return the losses on the host, and the gradients on the host or device where ``y`` is."""
-    if ON_DEVICE.find(task) and not is_tensor(y):
+    if task.computes_on_device and not is_tensor(y):
         losses, g = task.gradient(as_declared(task.load(y)), worker, draw)
         g = to_numpy(g)
     else:

@@ -8,13 +8,13 @@ from numpy.typing import NDArray
 from offbeat.algorithms.compression import Compressor, Message
 from offbeat.algorithms.compression.blocks import Blockwise
 from offbeat.algorithms.compression.contract import Stack, made
-from offbeat.algorithms.manifolds import MANIFOLDS, SUBTRACT_GRADIENTS, Manifold
+from offbeat.algorithms.manifolds import MANIFOLDS, Manifold
 from offbeat.core.errors import ConfigError
 from offbeat.core.randomness import rng
 from offbeat.core.registry import Positive, Seed
 from offbeat.core.tensors import to_numpy
 from offbeat.workers.feedback import Feedback
-from offbeat.workers.tasks.contract import PROX, Task
+from offbeat.workers.tasks.contract import Task
 from offbeat.workers.work.compressed import WHOLE, Compressed
 from offbeat.workers.work.contract import WORK, Work, WorkerState, gradient
 from offbeat.workers.work.corrected import Corrected, slope, walked
@@ -48,7 +48,7 @@ class Dual(Corrected):
         kept: WorkerState,
     ) -> tuple[NDArray, NDArray]:
         """Return the losses at the minimisers, and the minimisers."""
-        minimisers = PROX.find(task)(x, 0 * x, 0.0, worker)
+        minimisers = task.prox(x, 0 * x, 0.0, worker)
         return task.full(minimisers, worker)[0], minimisers
 
 
@@ -241,7 +241,7 @@ class Differences(Answering):
                 losses[run], g_now = slope(task, x[run], shards, draws)
                 _, g_before = slope(task, before[run], shards, draws)
                 rows = zip(x[run], g_now, before[run], g_before, strict=True)
-                g = np.array([SUBTRACT_GRADIENTS.find(self.manifold)(*row) for row in rows])
+                g = np.array([self.manifold.subtract_gradients(*row) for row in rows])
                 messages.append(self.message(g, shards, draws, self.compressor))
         message = Stack(messages)
         return losses, message.dense(), message

@@ -16,13 +16,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.core.array_types import Array, as_declared
-from offbeat.core.deprecation import old_names
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import NonNegativeInt, Positive, Seed
 from offbeat.core.tensors import is_tensor, to_numpy
 from offbeat.workers.tasks import newton
 from offbeat.workers.tasks.contract import (
-    CORRECT_PREDICTIONS,
     SPLIT_PREFIXES,
     TEST,
     VALIDATION,
@@ -181,7 +179,7 @@ def evaluated(task: Task, models: NDArray, mine: NDArray[np.intp]) -> dict[str, 
         personal_square += float(gradient[mine] @ gradient[mine])
         shared += gradient
         losses.append(float(loss[0]))
-        correct.append(CORRECT_PREDICTIONS.find(task)(x, worker))
+        correct.append(task.correct_predictions(x, worker))
     shared[mine] = 0
     metrics = {
         "loss": float(np.mean(losses)),
@@ -238,6 +236,3 @@ def personal(
             "Set fit to 1 or more, or use local-steps."
         )
     return Personal(parts, inner, fit, lr)
-
-
-__getattr__ = old_names(__name__)

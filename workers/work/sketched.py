@@ -21,11 +21,9 @@ from offbeat.algorithms.compression.identity import Dense
 from offbeat.algorithms.compression.low_rank import Basis, Link
 from offbeat.algorithms.compression.sparse import Seeded, Sparse, count
 from offbeat.algorithms.server.ist import KEYS, dealt
-from offbeat.core.deprecation import old_names
 from offbeat.core.errors import ConfigError
 from offbeat.core.randomness import rng
 from offbeat.core.registry import PositiveInt, Seed, Share
-from offbeat.core.renamed_members import RenamedMethod, renamed_members
 from offbeat.core.tensors import to_numpy
 from offbeat.workers.layout import find_embeddings, find_tensor_shapes
 from offbeat.workers.tasks.contract import Task
@@ -48,11 +46,6 @@ WEIGHT_NAME = re.compile(r"(weight|kernel)[^.]*$|\.weight\.original\d?$")
 MakeMessage = Callable[[NDArray], Message]  # builds a job's message from its update [1, m]
 
 
-RESTRICT_TASK = RenamedMethod("along", "restrict_task", ("task", "x", "worker", "draw"))
-DRAW_COORDINATES = RenamedMethod("drawn", "draw_coordinates", ("d", "worker", "draw"))
-
-
-@renamed_members(RESTRICT_TASK)
 class Sketched(StatelessWrapper, ABC):
     """Base class of wrappers that train each job in its own subspace S."""
 
@@ -76,9 +69,7 @@ class Sketched(StatelessWrapper, ABC):
         messages = []
         for j, row in enumerate(to_numpy(x)):
             job = slice(j, j + 1)
-            subspace, make_message = RESTRICT_TASK.find(self)(
-                task, row, int(worker[j]), int(draw[j])
-            )
+            subspace, make_message = self.restrict_task(task, row, int(worker[j]), int(draw[j]))
             losses[job], update = train_in_subspace(
                 self.work, subspace, worker[job], draw[job], steps[job]
             )
@@ -90,7 +81,6 @@ class Sketched(StatelessWrapper, ABC):
 Sketch = Literal["randk", "bernoulli", "permk"]
 
 
-@renamed_members(DRAW_COORDINATES)
 class Mast(Sketched):
     """Trains a submodel that differs from the initial model v in some random coordinates.
 
@@ -134,7 +124,7 @@ class Mast(Sketched):
         self, task: Task, x: NDArray, worker: int, draw: int
     ) -> tuple[SubspaceTask, MakeMessage]:
         d = len(x)
-        indices, scale, make_message = DRAW_COORDINATES.find(self)(d, worker, draw)
+        indices, scale, make_message = self.draw_coordinates(d, worker, draw)
         initial = task.initial(self.seed)
         submodel = initial.copy()
         submodel[indices] += scale * (x - initial)[indices]
@@ -226,6 +216,3 @@ def low_rank(
         seed: Seeds B. It defaults to the run's seed.
     """
     return LowRank(rank, parse_stateless_work("low-rank", work, seed), chain, seed)
-
-
-__getattr__ = old_names(__name__)

@@ -16,7 +16,7 @@ from offbeat.core.registry import NonNegative, NonNegativeInt, Positive, Positiv
 from offbeat.core.tensors import concatenate, get_namespace, is_tensor, to_device, to_numpy
 from offbeat.workers.run_progress import RunProgress, find_progress
 from offbeat.workers.schedules import JobRates, ScheduledRates
-from offbeat.workers.tasks.contract import ON_DEVICE, Task
+from offbeat.workers.tasks.contract import Task
 from offbeat.workers.tasks.shards import draw_in_epochs
 from offbeat.workers.tasks.views import weight_updates
 from offbeat.workers.work.contract import WORK, Work, WorkerState
@@ -192,7 +192,7 @@ class LocalSteps(Work):
                 values[order] = rows[name]
             inverse = np.argsort(order)
             return results[0][inverse], results[1][inverse]
-        if ON_DEVICE.find(task) and not is_tensor(x):
+        if task.computes_on_device and not is_tensor(x):
             losses, updates = self.update(
                 task, as_declared(task.load(x)), worker, draw, steps, kept
             )

@@ -11,7 +11,6 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.compression import identity
-from offbeat.core.deprecation import accepts_old_arguments
 from offbeat.core.errors import ConfigError
 from offbeat.core.tensors import to_numpy
 from offbeat.workers.feedback import Feedback
@@ -72,7 +71,6 @@ class SubspaceTask(Task):
         return self.task.evaluate(self.y + self.place(x))
 
 
-@accepts_old_arguments
 def train_in_subspace(
     work: Work, subspace: SubspaceTask, worker: NDArray, draw: NDArray, steps: NDArray
 ) -> tuple[NDArray, NDArray]:

@@ -20,14 +20,13 @@ from torch.optim import Optimizer
 
 from offbeat.core.array_types import Array, as_declared
 from offbeat.core.deadline import check_deadline, get_deadline_s
-from offbeat.core.deprecation import old_names
 from offbeat.core.errors import ConfigError
 from offbeat.core.limits import check_memory
 from offbeat.core.missing_gradients import drop_zero_gradients
 from offbeat.core.tensors import is_tensor, to_device, to_numpy
 from offbeat.workers.run_progress import RunProgress
 from offbeat.workers.schedules import LRSchedule, ScheduledRates, TorchSchedulerRates
-from offbeat.workers.tasks.contract import ON_DEVICE, Task
+from offbeat.workers.tasks.contract import Task
 from offbeat.workers.tasks.isolation import Guarded
 from offbeat.workers.tasks.locking import synchronized
 from offbeat.workers.tasks.torch.deferred_checks import DEFERS_CHECKS
@@ -744,7 +743,7 @@ class TorchSteps(LocalSteps):
         shard, draw = (part[step : step + 1] for part in job)
         y = model.read_parameters()[None]
         losses, gradients = self._compute_gradients(
-            task, as_declared(y) if ON_DEVICE.find(task) else y.numpy(), shard, draw
+            task, as_declared(y) if task.computes_on_device else y.numpy(), shard, draw
         )
         weight = 1.0 if task.worker_weights is None else float(task.worker_weights[shard[0]])
         gradient = torch.as_tensor(gradients[0], dtype=y.dtype) / weight
@@ -816,6 +815,3 @@ def _only_reads_gradients(optimizer: Optimizer) -> bool:
 def _needs_closure(optimizer: Optimizer) -> bool:
     closure = inspect.signature(optimizer.step).parameters.get("closure")
     return closure is not None and closure.default is closure.empty
-
-
-__getattr__ = old_names(__name__)

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any
 import tomli_w
 import zmq
 
-from offbeat.core import defaults, system
+from offbeat.core import system
 from offbeat.core.errors import FINAL_CODES, ComputeError, ConfigError, StorageError
 from offbeat.core.state import load_state
 from offbeat.runtime.compute.backend import ProcessLost, ProcessReady
@@ -188,7 +188,6 @@ class ZmqGossip(GossipBackend):
             table, graph_files = experiment.serialize()
             for name, data in graph_files.items():
                 (self._folder / name).write_bytes(data)
-            table = {defaults.KEY: defaults.CURRENT, **table}  # it spells out its options
             (self._folder / "experiment.toml").write_text(tomli_w.dumps(table), encoding="utf-8")
         except BaseException:
             self.close()

@@ -13,7 +13,6 @@ from numpy.typing import NDArray
 from scipy import sparse
 
 from offbeat.algorithms.gossip import Gossip
-from offbeat.algorithms.gossip.contract import SETUP
 from offbeat.core.capabilities import get_declared
 from offbeat.core.instances import copy_instance
 from offbeat.core.randomness import Streams, rng
@@ -244,7 +243,7 @@ class Network:
             algorithm.mean_clip = mean_clip  # type: ignore[attr-defined]
         if compressor is not algorithm.compressor:
             algorithm.compressor = compressor
-        SETUP.find(algorithm)(topology, model)
+        algorithm.setup(topology, model)
         self.method: Any = algorithm  # a ``Gossip``, or a wrapper with the same members
         shared = list_shared(algorithm, model, topology)
         self.parts = divide_message(algorithm, self.mixed_buffers > 0, is_pipelined)

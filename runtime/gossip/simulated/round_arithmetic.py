@@ -29,7 +29,7 @@ from offbeat.runtime.gossip.simulated.stacked import (
 from offbeat.runtime.messaging.items import load_vector
 from offbeat.topologies import Topology
 from offbeat.workers.run_progress import RunProgress, use_progress
-from offbeat.workers.tasks.contract import PREFETCH, Task
+from offbeat.workers.tasks.contract import Task
 from offbeat.workers.tasks.torch.buffers import BUFFERS, mix_buffers
 from offbeat.workers.work.batching import choose_compressor_batching, update_jobs
 from offbeat.workers.work.contract import Work, WorkerState, copy_rows
@@ -245,7 +245,7 @@ class RoundArithmetic:
 
     def prefetch(self, first: int, rounds: int) -> None:
         """Let the task prefetch the minibatches of ``rounds`` rounds from round ``first``."""
-        prefetch = PREFETCH.find(self.task)
+        prefetch = self.task.prefetch
         if getattr(prefetch, "__func__", None) is not Task.prefetch:  # which ignores them
             draws = self.network.find_first_draw(first + 1) + self.work.steps * np.arange(rounds)
             prefetch(np.tile(self._all, rounds), draws.repeat(self.n))

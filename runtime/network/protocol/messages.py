@@ -3,7 +3,7 @@
 Bodies are encoded as arrays, so the order of their fields is part of the wire format.
 
 ``make_work_kinds``, ``make_loop_kinds`` and ``make_peer_kinds`` give each kind its name, its body
-and its arrays. The first release rejects a "hello" or "refusal" with further fields.
+and its arrays.
 
 If workers need Python files, the experiment in "welcome" has two further tables: ``code`` with the
 digests of each file and its modules, and ``built`` with a summary of the model and the data. No
@@ -69,7 +69,7 @@ Streams = Annotated[int, Meta(ge=1, le=MAX_STREAMS)]
 
 
 # Every release must be able to read the hello and the refusal of every other, so that both sides
-# can report their versions. The first release rejects unknown fields, so it must never be sent any.
+# can report their versions.
 class Hello(Struct, array_like=True, frozen=True, gc=False):
     """A worker asks to join. ``nonce`` identifies its process, and ``where`` its host and pid."""
 

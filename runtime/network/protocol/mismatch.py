@@ -5,9 +5,6 @@ All processes of a run must have the same version: a correction may have changed
 
 import re
 
-# A server of 0.1 words its refusal like this, and does not say which side to upgrade.
-_OLD_REFUSAL = re.compile(r"it runs offbeat (\S+), the server (\S+)")
-
 
 def describe_mismatch(side: str, version: str, other_side: str, other_version: str) -> str:
     """Return which versions met, and which side to upgrade to which."""
@@ -19,13 +16,6 @@ def describe_mismatch(side: str, version: str, other_side: str, other_version: s
     if release < other_release:
         return f"{met}. Upgrade {side} to {other_version}."
     return f"{met}. Upgrade {other_side} to {version}."
-
-
-def complete_refusal(reason: str) -> str:
-    """Return a server's ``reason`` for refusing a worker, with the advice that an old one omits."""
-    if match := _OLD_REFUSAL.fullmatch(reason):
-        return describe_mismatch("the worker", match[1], "the server", match[2])
-    return reason
 
 
 def _parse_release(version: str) -> list[int]:

@@ -33,7 +33,6 @@ from offbeat.runtime.network.protocol import messages
 from offbeat.runtime.network.protocol.channel import WINDOW, ReliableChannel
 from offbeat.runtime.network.protocol.downloads import ForecastReceiver
 from offbeat.runtime.network.protocol.membership import MAX_OFFENCES
-from offbeat.runtime.network.protocol.mismatch import complete_refusal
 from offbeat.runtime.network.protocol.wire import (
     PIECE_BYTES,
     Assembly,
@@ -230,7 +229,7 @@ class WorkerProtocol:
         if refusal.replaced:
             self._end(Fenced(f"{refusal.why}, so this one exits"))
         elif refusal.retry_s < 0:
-            self._end(Refused(f"the server refuses this worker: {complete_refusal(refusal.why)}"))
+            self._end(Refused(f"the server refuses this worker: {refusal.why}"))
         else:
             self.state = "calling"
             self.heartbeat = None
@@ -478,8 +477,6 @@ class WorkerProtocol:
         """Send any hello, retransmission or heartbeat that is due."""
         if self.state == "calling" and now_s >= self._next_hello_s:
             fields = astuple(self._hello)
-            if self._hello.streams == 1:  # the first release cannot read this field
-                fields = fields[:-1]
             self.outbox.append(pack(split_message("hello", fields)[0], self.run, self.node, 0))
             self._next_hello_s = now_s + self._retry_s
             self._retry_s = min(2 * self._retry_s, MAX_HELLO_INTERVAL_S)

@@ -39,7 +39,6 @@ from offbeat.runtime.server.vectorized.running import choose_running_difference
 from offbeat.runtime.server.vectorized.timeline import Timeline, group_by_worker
 from offbeat.runtime.server.virtual import PendingJobs, VirtualScheduler
 from offbeat.workers.tasks import TorchTask
-from offbeat.workers.tasks.contract import PREFETCH
 
 MIN_ARRIVALS = 16  # fewer are not worth a block
 BLOCK_S = 0.1  # target wall time of a block; signals wait this long
@@ -300,7 +299,7 @@ class ArrivalBlocks:
             cuts.append(bisect_left(newest_needed, m + cuts[-1], cuts[-1]))
         if len(cuts) > 1:
             upcoming = slice(computed, m + cuts[-2])
-            PREFETCH.find(task)(self.worker[upcoming], self.number[upcoming])
+            task.prefetch(self.worker[upcoming], self.number[upcoming])
 
         good = k
         done = 0

@@ -18,7 +18,7 @@ from offbeat.runtime.api.result_groups import compare_results
 from offbeat.runtime.api.seed_groups import draw_curves
 from offbeat.runtime.api.seed_tables import Statistic, format_statistic
 from offbeat.runtime.cli.commands import app
-from offbeat.runtime.report import report, studied
+from offbeat.runtime.report import report
 from offbeat.runtime.report.collection import collect_runs
 
 TASK = "logistic(iris, batch=8)"
@@ -269,11 +269,6 @@ def test_where_selects_settings(sweep, tmp_path):
         sweep.plot(tmp_path / "figure.pdf", where={"algorithm": ["pure", "dsgd"]})
     with pytest.raises(ConfigError, match='"algoritm" is not a varied setting'):
         sweep.table(where={"algoritm": "pure"})
-
-
-def test_the_old_name_of_study_result_still_works(sweep):
-    with pytest.warns(DeprecationWarning, match="StudyResult"):
-        assert studied.Studied is offbeat.StudyResult is type(sweep)
 
 
 # -- The command line and the report ---------------------------------------------------------------

@@ -96,7 +96,7 @@ def test_an_edit_before_the_first_step_equals_a_new_run_or_is_refused(name, tmp_
     if make(name, **edits).default_work != make(name).default_work:
         with pytest.raises(offbeat.ConfigError, match="only sets the default work"):
             offbeat.resume(tmp_path, changed=True)
-    elif make(name, **edits).needs == make(name).needs:
+    elif make(name, **edits).compatible_work == make(name).compatible_work:
         np.testing.assert_array_equal(offbeat.resume(tmp_path, changed=True).x, expected)
     else:  # the option is also part of the stored work
         with pytest.raises(offbeat.ConfigError, match="its workers must do"):

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 import offbeat
-from offbeat.extend import Capabilities, Inner
+from offbeat.extend import Capabilities, InnerOptimizer
 from offbeat.testing import verify_capabilities
 from offbeat.workers.feedback import Feedback
 from offbeat.workers.tasks import Quadratic
@@ -33,7 +33,7 @@ def normalise(g, axis):
     return g / np.linalg.norm(g, axis=axis, keepdims=True)
 
 
-class Normalised(Inner):
+class Normalised(InnerOptimizer):
     lr = 0.1
 
     def __init__(self, axis=None):
@@ -58,7 +58,7 @@ def test_a_normalised_step_has_the_length_of_the_rate_on_a_large_model(axis, wra
 def test_an_elementwise_optimiser_keeps_stacks_and_blocks():
     shapes = []
 
-    class Sign(Inner):
+    class Sign(InnerOptimizer):
         lr = 0.1
 
         def step(self, y, g, rate, t):
@@ -69,7 +69,7 @@ def test_an_elementwise_optimiser_keeps_stacks_and_blocks():
     assert shapes[-1] == (N, 2**13)
 
 
-class MomentumOnSelf(Inner):
+class MomentumOnSelf(InnerOptimizer):
     lr = 0.1
 
     def __init__(self):
@@ -94,7 +94,7 @@ def test_state_on_self_belongs_to_one_worker_and_is_resumed(kind, tmp_path):
 @pytest.mark.wide
 @pytest.mark.parametrize("kind", ["server", "gossip"])
 def test_state_on_self_on_ray(kind):
-    inner = type("Mine", (Inner,), {"lr": 0.1, "m": None, "step": _make_momentum_step()})()
+    inner = type("Mine", (InnerOptimizer,), {"lr": 0.1, "m": None, "step": _make_momentum_step()})()
     live = run(LocalSteps(inner, 2), kind, engine="ray", clock="real", pace=0.001)
     right = run("local-steps(momentum(0.1), steps=2)", kind)
     np.testing.assert_allclose(live.x, right.x, atol=1e-12)
@@ -113,7 +113,7 @@ def test_fresh_instances_start_every_job():
     np.testing.assert_array_equal(run(LocalSteps(MomentumOnSelf(), 3, fresh=True)).x, right.x)
 
 
-class Logging(Inner):
+class Logging(InnerOptimizer):
     lr = 0.1
 
     def __init__(self, reads):

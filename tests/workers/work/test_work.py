@@ -367,7 +367,7 @@ class Doubled:
     spec = None
     steps = 1
 
-    def keep(self, n, x):
+    def init_state(self, n, x):
         return {}
 
     def update(self, task, x, worker, draw, steps, kept):

@@ -14,7 +14,6 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from offbeat.core.deprecation import old_names
 from offbeat.core.errors import ConfigError
 from offbeat.core.randomness import rng
 from offbeat.workers.tasks.torch import metrics as torch_metrics
@@ -385,6 +384,3 @@ def divide(items: list[Item], count: int) -> list[list[Item]]:
     """Return at most ``count`` consecutive, non-empty pieces of ``items``."""
     size = -(-len(items) // count)
     return [items[first : first + size] for first in range(0, len(items), size)]
-
-
-__getattr__ = old_names(__name__)

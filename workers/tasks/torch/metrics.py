@@ -14,7 +14,6 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from offbeat.core.deprecation import old_names
 from offbeat.workers.tasks.torch.custom_metrics import MetricFunction
 from offbeat.workers.tasks.torch.joining import (
     Padding,
@@ -157,6 +156,3 @@ def _find_padding(
 def compute_perplexity(loss: float) -> float:
     """Return the perplexity for a mean cross-entropy in nats."""
     return math.exp(min(loss, MAX_EXPONENT))
-
-
-__getattr__ = old_names(__name__)

@@ -21,7 +21,6 @@ import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
 from offbeat.core.array_types import Array, ArrayT
-from offbeat.core.deprecation import old_names
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import Fraction, NonNegativeInt, PositiveInt, Seed, validated
 from offbeat.core.tensors import allocate_host, dtype_of, to_device, to_numpy
@@ -876,6 +875,3 @@ def _name_partition(partition: PartitionLike) -> str:
 def chunks(rows: NDArray) -> list[NDArray]:
     """Return ``rows`` in pieces of ``EVALUATED``."""
     return [rows[first : first + EVALUATED] for first in range(0, len(rows), EVALUATED)]
-
-
-__getattr__ = old_names(__name__)

@@ -8,7 +8,6 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from offbeat.core.deprecation import old_names
 from offbeat.core.errors import ConfigError
 from offbeat.core.randomness import rng
 from offbeat.core.tensors import to_numpy
@@ -118,6 +117,3 @@ def make_noise(deviation: float, draw: int) -> Callable[[Tensor], Tensor]:
         return part + deviation * torch.from_numpy(added).to(part)
 
     return add_noise
-
-
-__getattr__ = old_names(__name__)

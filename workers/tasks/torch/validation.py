@@ -18,7 +18,6 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.core.deprecation import old_names
 from offbeat.core.errors import ConfigError
 from offbeat.core.randomness import rng
 from offbeat.core.tensors import to_device
@@ -608,6 +607,3 @@ def attempt(subject: str, call: Callable[..., Result], *args: object) -> Result:
 
 def _describe_tensor(tensor: Tensor) -> str:
     return f"{str(tensor.dtype).removeprefix('torch.')}{list(tensor.shape)}"
-
-
-__getattr__ = old_names(__name__)

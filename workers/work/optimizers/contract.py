@@ -10,7 +10,7 @@ from offbeat.core.registry import Registry, Spec
 from offbeat.core.tensors import get_namespace, is_tensor
 from offbeat.workers.tasks.contract import Task
 
-__all__ = ["Inner", "InnerOptimizer"]
+__all__ = ["InnerOptimizer"]
 
 INNERS = Registry("inner optimiser", has_catalog=True)
 BLOCK = 2**15  # entries that an optimiser updates at a time, so that they stay in the CPU cache
@@ -74,6 +74,3 @@ class InnerOptimizer(ABC):
         for first in range(0, y.shape[1], size):
             part = slice(None), slice(first, first + size)
             self.step(y[part], g[part], rate, t, *(row[part] for row in m))
-
-
-Inner = InnerOptimizer  # the name in earlier releases

@@ -16,7 +16,6 @@ from numpy.typing import NDArray
 from torch import Tensor
 from torch.optim import Optimizer
 
-from offbeat.core.deprecation import OldAttribute
 from offbeat.core.errors import ConfigError
 from offbeat.core.tensors import to_numpy
 
@@ -66,10 +65,6 @@ class StateLayout:
         optimizer: An optimiser that has taken steps with gradients for all parameters.
         parameters: The model's trainable parameters.
     """
-
-    load = OldAttribute()
-    read = OldAttribute()
-    save = OldAttribute()
 
     def __init__(self, optimizer: Optimizer, parameters: Sequence[Tensor]) -> None:
         name = type(optimizer).__name__

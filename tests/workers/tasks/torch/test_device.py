@@ -24,7 +24,7 @@ from offbeat.workers.tasks import TorchTask, lm, logistic, mixtures, mlp, quadra
 from offbeat.workers.tasks.torch import device
 from offbeat.workers.tasks.torch.gradients import Gradients
 from offbeat.workers.work.compressed import SENT
-from offbeat.workers.work.contract import WORK, hears, width
+from offbeat.workers.work.contract import WORK, get_server_input_shapes, get_update_size
 from offbeat.workers.work.optimizers.microadam import microadam  # noqa: F401 - which registers it
 
 SMALL = {"length": 16, "batch": 4, "evaluated": 8, "workers": 3}
@@ -403,12 +403,12 @@ def test_method_specific_update_rules_are_the_same_on_a_device(name, method):
         runner = Runner(task, work)
         for k in range(2):
             job = Job(k, 1, k, x).set_input(1, 3 * k, 3)
-            shapes = hears(work, task.dim)
+            shapes = get_server_input_shapes(work, task.dim)
             job.note = {key: np.ones(shape, x.dtype) for key, shape in shapes.items()}
             (result,) = runner.compute([job])
             sent = result.payload
             if isinstance(sent, bytes):
-                sent = decode([sent], width(work, task.dim)).dense()
+                sent = decode([sent], get_update_size(work, task.dim)).dense()
             found[-1] += [sent, *result.worker_state.values()]
     for one, other in zip(*found, strict=True):
         assert one.dtype == other.dtype != np.float64
