@@ -1,5 +1,7 @@
 """The registries of methods and their parts, and defaults for user-defined methods."""
 
+import re
+from collections.abc import Mapping
 from copy import copy
 from typing import Literal, TypeVar, cast
 
@@ -70,6 +72,13 @@ def get_method_name(method: object) -> str:
     """Return a method's registered name, or else the name of its class."""
     spec = getattr(method, "spec", None)
     return spec.name if spec else type(method).__name__
+
+
+def is_torch_ddp(algorithm: object) -> bool:
+    """Return whether a method is PyTorch's own DistributedDataParallel, with or without a hook."""
+    if isinstance(algorithm, Mapping):
+        algorithm = algorithm.get("name")
+    return isinstance(algorithm, str) and bool(re.match(r"(?i)\s*ddp\s*($|[(:])", algorithm))
 
 
 def find_default_work(method: object, takes_outer_optimizer: bool = False) -> str:

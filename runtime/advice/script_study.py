@@ -12,7 +12,7 @@ from pathlib import Path
 from statistics import fmean
 from typing import NamedTuple
 
-from offbeat.algorithms.base import ALGORITHMS
+from offbeat.algorithms.base import ALGORITHMS, is_torch_ddp
 from offbeat.core.errors import ConfigError, suggest_name
 from offbeat.core.registry import FILE_REFERENCE
 from offbeat.runtime.advice.candidates import MAX_LOCAL_STEPS, MIN_LOCAL_STEPS, MIN_ROUNDS
@@ -25,7 +25,7 @@ from offbeat.runtime.experiment.loop_memory import estimate_loop_memory
 from offbeat.runtime.experiment.memory import count_neighbours
 from offbeat.runtime.experiment.script_methods import find_script_obstacle
 from offbeat.runtime.experiment.training import can_divide_steps, has_gradient_jobs
-from offbeat.runtime.experiment.unchanged import check_method, is_torch_ddp
+from offbeat.runtime.experiment.unchanged import check_method
 from offbeat.runtime.run.printed_metrics import check_metrics, name_metric
 from offbeat.runtime.studies import race, script_metrics
 from offbeat.runtime.studies.lines import Line, Table, get_curve

@@ -20,7 +20,7 @@ from offbeat.runtime.distributed.peers.launch_settings import (
 )
 from offbeat.runtime.join.placement import ADDRESS, Placement
 from offbeat.runtime.launch.machine_settings import make_launch_settings
-from offbeat.runtime.launch.method_options import check_method_options, uses_own_backend
+from offbeat.runtime.launch.method_options import check_method_options
 from offbeat.runtime.launch.modules import find_ddp_script, find_script, name_script
 from offbeat.runtime.launch.start_method import StartMethod, choose_start_method
 from offbeat.runtime.launch.supervisor import MAX_RESTARTS, Supervisor, choose_max_restarts
@@ -340,7 +340,7 @@ def launch(
                 "--device cannot be combined with --ddp, whose script chooses its GPU by "
                 f"LOCAL_RANK. To offer it only some, set {VISIBLE_GPUS}."
             )
-        elif listed.through and uses_own_backend(settings):
+        elif listed.through and settings.uses_own_backend:
             raise ConfigError(
                 "--algorithm ddp is PyTorch's own, which cannot pass a relay. Use allreduce."
             )

@@ -12,7 +12,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.optim import LBFGS, SGD, Optimizer, SparseAdam
 
-from offbeat.algorithms.base import get_method_name
+from offbeat.algorithms.base import get_method_name, is_torch_ddp
 from offbeat.algorithms.gossip import ALGORITHMS, Gossip
 from offbeat.algorithms.gossip.ddp_hooks import DDPHook, find_hook
 from offbeat.algorithms.server import Algorithm
@@ -51,7 +51,6 @@ from offbeat.runtime.experiment.training import (
     has_outer_rounds,
     is_all_reduce_sgd,
 )
-from offbeat.runtime.experiment.unchanged import is_torch_ddp
 from offbeat.runtime.gossip.node.network import Network
 from offbeat.runtime.gossip.node.settings import NetworkSettings
 from offbeat.topologies import TOPOLOGIES, Topology

@@ -1,9 +1,6 @@
 """The methods and the balancing with which an unchanged DistributedDataParallel script can run."""
 
-import re
-from collections.abc import Mapping
-
-from offbeat.algorithms.base import ALGORITHMS, get_method_name
+from offbeat.algorithms.base import ALGORITHMS, get_method_name, is_torch_ddp
 from offbeat.algorithms.gossip.ddp_hooks import find_hook
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import parse_call
@@ -12,13 +9,6 @@ from offbeat.runtime.experiment.training import has_gradient_rounds
 
 BATCH_SIZE = "batch-size"
 MAX_GROWTH = 1.5  # of a fast rank's batch, whose activations grow with it
-
-
-def is_torch_ddp(algorithm: object) -> bool:
-    """Return whether a method is PyTorch's own DistributedDataParallel, with or without a hook."""
-    if isinstance(algorithm, Mapping):
-        algorithm = algorithm.get("name")
-    return isinstance(algorithm, str) and bool(re.match(r"(?i)\s*ddp\s*($|[(:])", algorithm))
 
 
 def check_method(algorithm: object, is_balanced: bool) -> None:

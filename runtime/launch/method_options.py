@@ -9,12 +9,10 @@ from offbeat.core.registry import FILE_REFERENCE, parse_call
 from offbeat.runtime.distributed.peers.launch_settings import (
     DEFAULT_METHOD,
     NO_BALANCE,
-    LaunchSettings,
 )
 from offbeat.runtime.experiment.unchanged import (
     BATCH_SIZE,
     check_method,
-    is_torch_ddp,
     parse_balance,
 )
 from offbeat.topologies import TOPOLOGIES
@@ -27,11 +25,6 @@ def list_method_files(options: Mapping[str, object]) -> list[Path]:
     texts = (str(options.get(key) or "") for key in METHOD_OPTIONS)
     names = [name for text in texts for name, _ in FILE_REFERENCE.findall(text)]
     return [Path(name.strip()).expanduser().absolute() for name in names]
-
-
-def uses_own_backend(launch: LaunchSettings) -> bool:
-    """Return whether an unchanged script's own back end connects the machines, such as NCCL."""
-    return is_torch_ddp(launch.algorithm) and not launch.emulation
 
 
 def check_method_options(options: Mapping[str, object]) -> None:

@@ -33,7 +33,6 @@ from offbeat.runtime.forking.programs import (
     spawn_program,
 )
 from offbeat.runtime.launch import early_variables
-from offbeat.runtime.launch.method_options import uses_own_backend
 from offbeat.runtime.launch.run_folder import claim_run_folder
 from offbeat.runtime.launch.start_method import PRELOADED, StartMethod
 
@@ -185,7 +184,7 @@ class Supervisor:
         interface = find_interface(LOOPBACK)
         network = {"GLOO_SOCKET_IFNAME": interface, "NCCL_SOCKET_IFNAME": interface}
         if self._launch.is_unchanged:
-            network = {} if uses_own_backend(self._launch) else network
+            network = {} if self._launch.uses_own_backend else network
             network["TORCHELASTIC_RUN_ID"] = self._launch.run or "none"  # by which Lightning knows
             network["TORCHELASTIC_MAX_RESTARTS"] = str(self._max_restarts)
         with socket.create_server((LOOPBACK, 0)) as listener:

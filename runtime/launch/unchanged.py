@@ -37,7 +37,6 @@ from offbeat.runtime.distributed.peers.group.process_group import BACKEND, LinkG
 from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings
 from offbeat.runtime.distributed.reporting.journal import Joined, journal
 from offbeat.runtime.distributed.torch_internals import replace_process_groups, wrap_attribute
-from offbeat.runtime.launch.method_options import uses_own_backend
 from offbeat.runtime.launch.script_log import log_failure
 from offbeat.runtime.network.transport.keys import loopback
 from offbeat.runtime.run.printed_metrics import MetricReader
@@ -79,7 +78,7 @@ class UnchangedProcess:
         dist.init_process_group = dist.distributed_c10d.init_process_group
         for name in "spawn", "start_processes":
             wrap_attribute(torch.multiprocessing, name, self._refuse_own_launcher)
-        if not uses_own_backend(launch):
+        if not launch.uses_own_backend:
             own = range(launch.first_rank, launch.first_rank + launch.processes[launch.index])
             replace_process_groups(BACKEND, self._make_group, lambda ranks: bool({*ranks} - {*own}))
         if launch.maps_devices:
@@ -111,14 +110,14 @@ class UnchangedProcess:
         if self._courier is None:
             self._courier = self._lead_machine() if self._is_leader else self._follow_leader()
         store: dist.Store = self._store.clone() if hasattr(self._store, "clone") else self._store
-        if uses_own_backend(self._launch):
+        if self._launch.uses_own_backend:
             store = self._connect_to_master()
         store = dist.PrefixStore(f"start {next(self._starts)}", store)
         start(**arguments | place | {"init_method": None, "store": store})
 
     def _lead_machine(self) -> Courier:
         launch = self._launch
-        greeting = self._open_master() if uses_own_backend(launch) and not launch.index else ""
+        greeting = self._open_master() if launch.uses_own_backend and not launch.index else ""
         self._links = links = run_links.RunLinks(launch, greeting)
         run_links.opened.append(links)
         courier = LeadingCourier(launch, links)
@@ -181,7 +180,7 @@ class UnchangedProcess:
             self._has_failed = True
             why = str(error) if isinstance(error, OffbeatError) else repr(error)
             if self._links is not None:
-                if uses_own_backend(self._launch) and isinstance(error, RuntimeError):
+                if self._launch.uses_own_backend and isinstance(error, RuntimeError):
                     self._links.wait_for_cause()  # gloo's and NCCL's errors name no machine
                 self._links.announce_failure(getattr(error, "exit_code", 1), why)
             raise

@@ -18,10 +18,11 @@ from dataclasses import fields
 from pathlib import Path
 from typing import Any
 
+from offbeat.algorithms.base import is_torch_ddp
 from offbeat.core.errors import ConfigError, suggest_name
 from offbeat.core.registry import Reads, Spec
 from offbeat.runtime.experiment import files
-from offbeat.runtime.experiment.unchanged import BATCH_SIZE, is_torch_ddp
+from offbeat.runtime.experiment.unchanged import BATCH_SIZE
 from offbeat.runtime.launch.method_options import METHOD_OPTIONS, check_method_options
 from offbeat.runtime.launch.modules import find_ddp_script
 from offbeat.runtime.run.printed_metrics import check_metrics

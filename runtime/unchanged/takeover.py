@@ -13,7 +13,7 @@ from torch import Tensor
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
-from offbeat.algorithms.base import ALGORITHMS, get_method_name
+from offbeat.algorithms.base import ALGORITHMS, get_method_name, is_torch_ddp
 from offbeat.algorithms.gossip.ddp_hooks import find_hook
 from offbeat.core.errors import ConfigError
 from offbeat.runtime.distributed.checks.ownership import taken_over
@@ -27,7 +27,6 @@ from offbeat.runtime.distributed.torch_internals import (
 )
 from offbeat.runtime.experiment.components import make_part
 from offbeat.runtime.experiment.training import is_all_reduce_sgd
-from offbeat.runtime.experiment.unchanged import is_torch_ddp
 from offbeat.runtime.unchanged.records import ScriptRecords
 from offbeat.runtime.unchanged.replicated import (
     AveragedTraining,

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import msgspec
 
+from offbeat.algorithms.base import is_torch_ddp
 from offbeat.runtime.distributed.variables import FIRST_RANK, RUN_NAME, RUN_SIZE
 
 VARIABLE = "OFFBEAT_LAUNCH"
@@ -78,6 +79,11 @@ class LaunchSettings(msgspec.Struct, frozen=True):
     def first_rank(self) -> int:
         """The rank of this machine's first process in the whole run."""
         return sum(self.processes[: self.index])
+
+    @property
+    def uses_own_backend(self) -> bool:
+        """Whether an unchanged script's own back end connects the machines, such as NCCL."""
+        return is_torch_ddp(self.algorithm) and not self.emulation
 
     @property
     def script_place(self) -> tuple[int, int]:

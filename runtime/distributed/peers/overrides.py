@@ -4,7 +4,7 @@ import inspect
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from offbeat.algorithms.base import ALGORITHMS, get_method_name
+from offbeat.algorithms.base import ALGORITHMS, get_method_name, is_torch_ddp
 from offbeat.algorithms.gossip import Gossip
 from offbeat.algorithms.gossip.ddp_hooks import find_hook
 from offbeat.core.errors import ConfigError
@@ -25,7 +25,6 @@ from offbeat.runtime.experiment.fitting import (
     get_own_topology,
     needs_topology,
 )
-from offbeat.runtime.experiment.unchanged import is_torch_ddp
 from offbeat.topologies.matchings import find_pairing_obstacle
 
 
