@@ -3,8 +3,9 @@
 A run records the version in ``experiment.toml``, so that it keeps the numbering it was made with.
 
 Version 1 numbers networkx nodes in insertion order, ignores self-loop weights, pairs data, traces
-and graphs by position, and keeps spaces and Unicode forms in names apart. Version 2 is described
-in the manual's pages on graphs and data.
+and graphs by position, and keeps spaces and Unicode forms in names apart. Version 2 guesses where a
+table is ambiguous: any " #" starts a comment, edge lists are undirected, and day numbers are
+seconds. Version 3 is described in the manual's pages on graphs and data.
 """
 
 from collections.abc import Iterator
@@ -15,7 +16,8 @@ from offbeat.core.errors import ConfigError
 
 KEY = "input_rules"  # in experiment.toml and study.toml
 LEGACY = 1
-CURRENT = 2
+GUESSING = 2
+CURRENT = 3
 
 _VERSION = ContextVar("input_rules", default=CURRENT)
 
@@ -30,6 +32,11 @@ def is_legacy() -> bool:
     return _VERSION.get() == LEGACY
 
 
+def refuses_ambiguity() -> bool:
+    """Return whether an ambiguous table is refused, and not guessed at as by versions 1 and 2."""
+    return _VERSION.get() > GUESSING
+
+
 @contextmanager
 def use(version: object) -> Iterator[None]:
     """Read all inputs within the block by the rules of ``version``.
@@ -37,8 +44,8 @@ def use(version: object) -> Iterator[None]:
     Raises:
         ConfigError: There is no such version.
     """
-    if type(version) is not int or version not in (LEGACY, CURRENT):
-        raise ConfigError(f"{KEY} must be {LEGACY} or {CURRENT}, not {version!r}.")
+    if type(version) is not int or not LEGACY <= version <= CURRENT:
+        raise ConfigError(f"{KEY} must be {LEGACY} to {CURRENT}, not {version!r}.")
     token = _VERSION.set(version)
     try:
         yield

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 
 from offbeat.core.errors import ConfigError, shorten_text
-from offbeat.core.input_rules import is_legacy
+from offbeat.core.input_rules import is_legacy, refuses_ambiguity
 from offbeat.core.logs import log
 
 MAX_LISTED = 5  # names in an error message
@@ -24,6 +24,8 @@ def normalize_name(name: str) -> str:
     >>> normalize_name(" Zu\\u0308rich ") == "Z\\u00fcrich"
     True
     """
+    if refuses_ambiguity():
+        name = name.replace("\N{NO-BREAK SPACE}", " ")
     return name if is_legacy() else unicodedata.normalize("NFC", name).strip()
 
 

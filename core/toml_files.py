@@ -8,18 +8,18 @@ from typing import Any
 
 from offbeat.core.errors import ConfigError
 from offbeat.core.limits import MAX_NESTING, check_nesting
-from offbeat.core.tables import read_text
+from offbeat.core.text_files import read_text
 
 TOO_DEEP = f"its lists and tables exceed the limit of {MAX_NESTING} levels of nesting."
 
 
 def load_toml(path: Path) -> dict[str, Any]:
-    """Read a TOML file in UTF-8, with or without a byte order mark, or in UTF-16 with one.
+    """Read a TOML file.
 
     Raises:
         ConfigError: The file cannot be read, is not TOML, or is nested too deeply.
     """
-    text = read_text(path).replace("\r\n", "\n").replace("\r", "\n")
+    text = read_text(path)
     try:
         table = tomllib.loads(text)
         check_nesting("", table)

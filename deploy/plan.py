@@ -12,7 +12,7 @@ import tomli_w
 from offbeat.algorithms.gossip import Gossip
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import Unset
-from offbeat.core.tables import read_text
+from offbeat.core.text_files import read_text
 from offbeat.deploy.resources import (
     CORES_PER_GPU,
     MIN_MEMORY_MB,

@@ -11,7 +11,7 @@ from offbeat.core.tables import parse_integers
 __all__: list[str] = []
 
 NODE_BYTES = 200  # in a networkx graph, at least
-COUNT = re.compile(r"\A((?:\s*[#%][^\n]*\n)*\s*)(\d{1,30})[ \t,;]*\r?\n(?=\s*\S)", re.ASCII)
+COUNT = re.compile(r"\A((?:\s*[#%][^\n]*\n)*\s*)(\d{1,30})[ \t,;]*\n(?=\s*\S)", re.ASCII)
 
 
 def split_count(text: str) -> tuple[int | None, str]:
@@ -37,7 +37,7 @@ def read_adjacency(text: str, n: int, is_edge_file: bool) -> nx.Graph | None:
         is_edge_file: Whether the file's name suggests a list of edges.
 
     Returns:
-        None if the lines are no such list.
+        An arc from each node to each neighbour that it lists; None if the lines are no such list.
     """
     lines = (line.partition("#")[0] for line in text.splitlines() if not line.startswith("%"))
     cells = (re.findall(r"[^\s,;]+", line) for line in lines)
@@ -56,7 +56,7 @@ def read_adjacency(text: str, n: int, is_edge_file: bool) -> nx.Graph | None:
             f"may list {n} edges or the neighbours of {n} nodes. Replace the first line with "
             "source,target for edges, or give the file the ending .adj for neighbours."
         )
-    graph = nx.empty_graph(n)
+    graph = nx.empty_graph(n, nx.DiGraph)
     graph.add_edges_from(sorted(arcs))
     return graph
 

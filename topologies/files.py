@@ -7,25 +7,18 @@ their names. If all names are integers, nodes are numbered in that order, else i
 import ast
 import re
 import warnings
+from collections.abc import Hashable, Iterable
 from itertools import repeat
 
 import networkx as nx
 import numpy as np
 
+from offbeat.core import input_rules
 from offbeat.core.errors import ConfigError
 from offbeat.core.names import warn_of_similar_names
 from offbeat.core.registry import File
-from offbeat.core.tables import (
-    NUMBER,
-    READ_ERRORS,
-    Table,
-    get_suffix,
-    open_decompressed,
-    parse_integer,
-    parse_integers,
-    read_table,
-    read_text,
-)
+from offbeat.core.tables import NUMBER, Table, parse_integer, parse_integers, read_table
+from offbeat.core.text_files import READ_ERRORS, get_suffix, open_decompressed, read_text
 from offbeat.topologies.contract import TOPOLOGIES, Topology
 from offbeat.topologies.convert import from_matrix, from_networkx
 from offbeat.topologies.counted import complete_nodes, read_adjacency, split_count
@@ -49,30 +42,42 @@ COLUMNS = {
 }
 USE_METROPOLIS = 'set weights = "metropolis"'
 IGNORE_WEIGHTS = f"if the weights are not mixing weights, {USE_METROPOLIS}"
-ATTRIBUTES = re.compile(r"(?m)[ \t,;]*(\{.*\})[ \t]*$")  # edge attributes, as networkx writes them
+ATTRIBUTES = re.compile(r"(?m)(\{.*\})[ \t]*$")  # edge attributes, as networkx writes them
+DECLARES_DIRECTED = re.compile(r"(?m)^(% *asym|# Directed graph)\b")  # as KONECT and SNAP do
+
+Edge = tuple[Hashable, Hashable, dict[str, object]]
 
 
 @TOPOLOGIES.register("file")
-def file(path: File, weights: Weights | None = None, allow_disconnected: bool = False) -> Topology:
+def file(
+    path: File,
+    weights: Weights | None = None,
+    allow_disconnected: bool = False,
+    directed: bool | None = None,
+) -> Topology:
     """A graph or mixing matrix from a file: an edge list, a matrix, or a standard graph format.
 
     The format is detected from the contents: lines "i j" or "i,j,weight", W as text or .npy,
-    GraphML,
-    GML, GEXF, Pajek, METIS, Matrix Market or node-link JSON. A list of edges or of neighbours may
-    begin with the number of nodes.
+    GraphML, GML, GEXF, Pajek, METIS, Matrix Market or node-link JSON. A list of edges or of
+    neighbours may begin with the number of nodes.
 
     Args:
         path: The file, which may be compressed.
         weights: The rule for the mixing weights. By default the edges' own weights if all have one,
             and Metropolis-Hastings weights otherwise.
         allow_disconnected: Accept a graph in several components.
+        directed: Whether a line "i j" of a list means only that i sends to j. By default it means
+            both directions, and a list that has some pairs in both and others in one is refused.
 
     Raises:
         ConfigError: The file is unreadable or ambiguous, or its weights are not doubly stochastic.
     """
     advice = ""
     try:
-        graph = _read_npy(path) if get_suffix(path) == ".npy" else _read_text_file(path, weights)
+        is_npy = get_suffix(path) == ".npy"
+        graph = _read_npy(path) if is_npy else _read_text_file(path, weights, directed)
+        if directed is not None and (isinstance(graph, tuple) or graph.is_directed() != directed):
+            raise ConfigError("specifies its own directions; leave directed out")
         if isinstance(graph, tuple):
             if weights is not None:
                 raise ConfigError("is a mixing matrix already, n x n numbers; leave weights out")
@@ -99,9 +104,9 @@ def _read_npy(path: str) -> GraphOrMatrix:
         raise ConfigError(f"cannot be read ({error})") from None
 
 
-def _read_text_file(path: str, weights: Weights | None) -> GraphOrMatrix:
+def _read_text_file(path: str, weights: Weights | None, directed: bool | None) -> GraphOrMatrix:
     """Detect the format of a text file and read it."""
-    text = read_text(path).replace("\r\n", "\n").replace("\r", "\n")
+    text = read_text(path)
     name = next((name for name, one in FORMATS.items() if one.pattern.search(text)), None)
     by_suffix = next(
         (name for name, one in FORMATS.items() if one.suffix == get_suffix(path)), None
@@ -111,13 +116,7 @@ def _read_text_file(path: str, weights: Weights | None) -> GraphOrMatrix:
     if name is None:
         if text.lstrip().startswith(("<", "[")):
             raise ConfigError(f"has an unknown format; {EXPECTED_FORMATS}")
-        count, below = split_count(text)
-        if count is not None:
-            graph = read_adjacency(below, count, get_suffix(path) in (".edges", ".edgelist"))
-            return _parse_table(path, below, weights, count) if graph is None else graph
-        if (graph := parse_metis(text)) is None and get_suffix(path) in (".graph", ".metis"):
-            raise ConfigError(f"cannot be read as METIS without weights; {EXPECTED_FORMATS}")
-        return _parse_table(path, text, weights) if graph is None else graph
+        return _read_list(path, text, weights, directed)
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")
         try:
@@ -126,6 +125,43 @@ def _read_text_file(path: str, weights: Weights | None) -> GraphOrMatrix:
             raise
         except Exception as error:  # networkx raises arbitrary exceptions for broken files
             raise ConfigError(f"cannot be read as {name} ({error})") from None
+
+
+def _read_list(
+    path: str, text: str, weights: Weights | None, directed: bool | None
+) -> GraphOrMatrix:
+    """Read a list of edges or of neighbours, or a mixing matrix."""
+    count, text = split_count(text)
+    if count is None and (metis := parse_metis(text)) is not None:
+        return metis
+    if count is None and get_suffix(path) in (".graph", ".metis"):
+        raise ConfigError(f"cannot be read as METIS without weights; {EXPECTED_FORMATS}")
+    if count is not None:
+        graph = read_adjacency(text, count, get_suffix(path) in (".edges", ".edgelist"))
+        if graph is not None:
+            return _orient(graph, graph.edges(data=True), text, directed)
+    return _parse_table(path, text, weights, count, directed)
+
+
+def _orient(
+    nodes: Iterable[Hashable], edges: Iterable[Edge], text: str, directed: bool | None
+) -> nx.Graph:
+    """Return the graph of a list's ``edges``, which is directed only if that is specified."""
+    edges = list(edges)
+    if directed is None and input_rules.refuses_ambiguity():
+        arcs = dict.fromkeys((i, j) for i, j, _ in edges if i != j)
+        one_way = [(i, j) for i, j in arcs if (j, i) not in arcs]
+        directed = bool(one_way and DECLARES_DIRECTED.search(text))
+        if not directed and 0 < len(one_way) < len(arcs):
+            i, j = one_way[0]
+            raise ConfigError(
+                f"lists some pairs in both directions, but {i}, {j} only in one. Set directed=true "
+                "if each line is one direction, or directed=false if it means both."
+            )
+    graph = nx.MultiDiGraph() if directed else nx.MultiGraph()
+    graph.add_nodes_from(nodes)
+    graph.add_edges_from(edges)
+    return graph
 
 
 def _has_weights(graph: nx.Graph) -> bool:
@@ -138,24 +174,24 @@ def _has_weights(graph: nx.Graph) -> bool:
 
 
 def _parse_table(
-    path: str, text: str, weights: Weights | None, count: int | None = None
+    path: str, text: str, weights: Weights | None, count: int | None, directed: bool | None
 ) -> GraphOrMatrix:
     """Read an edge list or a mixing matrix; ``count`` is the declared number of nodes, if any."""
     text, attributes = _split_attributes(text)
-    table = read_table(path, text, COLUMNS)
+    if re.search(r"(?m)\A(?:[^#%\s].*\n)+#[ \t]*\n[^#]", text):
+        raise ConfigError('has a line "#", which separates nodes from edges in TGF; use one table')
+    if re.match(r"\s*% *bip\b", text):  # KONECT's header
+        raise ConfigError("has two kinds of nodes that are numbered separately (bip); use one")
+    table = read_table(path, COLUMNS, text)
     if not table.rows:
         raise ConfigError(f"has no nodes; {EXPECTED_FORMATS}")
-    if any(re.match(r"(asym|bip)\b", remark) for remark in table.remarks):  # KONECT's header
-        raise ConfigError(
-            "declares directed edges (asym), or two kinds of nodes that are numbered separately "
-            "(bip); use undirected edges between one kind of node (sym)"
-        )
-    has_edges = (
-        count is not None and table.columns == 2 and parse_integers(table.rows[0]) is not None
-    )
+    is_square_below = len(table.rows) == 3 and all(map(NUMBER.fullmatch, table.rows[-1]))
+    if table.may_begin_with_column_numbers() and (table.columns > 2 or is_square_below):
+        table = table.split_header()  # 2 is no mixing weight, and a fraction is no node
+    has_edges = count is not None and table.columns == 2 and parse_integers(table.rows[0])
     if not attributes and not has_edges and (matrix := _parse_matrix(table)):
         return matrix
-    header_names, _ = table.titles(COLUMNS)
+    has_header, has_names = bool(table.header), table.has_names
     table = table.named(
         COLUMNS, EXPECTED_FORMATS, ("source", "target"), ("source", "target", "weight")
     )
@@ -166,18 +202,16 @@ def _parse_table(
         raise ConfigError(
             f'has times; use timed("{path}"), or to merge all rounds {USE_METROPOLIS}'
         )
-    if not header_names and "weight" in roles:
+    if not has_names and "weight" in roles:
         _check_third_column(table, weights)
     names, src, dst = ends(table)
-    if not header_names and len(src) > 1 and count is None:
+    if not has_header and len(src) > 1 and count is None:
         _check_first_line(table, names, {*src[1:], *dst[1:]}, {src[0], dst[0]})
-    graph = nx.MultiGraph()
-    graph.add_nodes_from(names if count is None else complete_nodes(names, count))
     if "weight" in roles:
         attributes = [{"weight": number} for number in table.numbers("weight")]
-    for i, j, edge_attributes in zip(src, dst, attributes or repeat({}), strict=False):
-        graph.add_edge(names[i], names[j], **edge_attributes)
-    return graph
+    edges = zip(src, dst, attributes or repeat({}), strict=False)
+    nodes = names if count is None else complete_nodes(names, count)
+    return _orient(nodes, ((names[i], names[j], data) for i, j, data in edges), text, directed)
 
 
 def _check_first_line(table: Table, names: list[str], rest: set[int], pair: set[int]) -> None:
@@ -256,7 +290,7 @@ def _split_attributes(text: str) -> tuple[str, list[dict[str, object]]]:
         return text, []
     try:
         attributes = [dict(ast.literal_eval(match[1] if match else "")) for match in matches]
-    except (ValueError, SyntaxError, TypeError):
+    except (ValueError, SyntaxError, TypeError, RecursionError, MemoryError):
         raise ConfigError(
             f"has {{...}} that are not attributes of every edge; {EXPECTED_FORMATS}"
         ) from None
@@ -266,20 +300,22 @@ def _split_attributes(text: str) -> tuple[str, list[dict[str, object]]]:
 def _parse_matrix(table: Table) -> GraphOrMatrix | None:
     """Return the table as a mixing matrix with its names, or None unless it is n x n numbers."""
     rows = table.rows
-    names = None
-    sure = False
-    words, below = table.titles(COLUMNS)
+    header = table.header
+    if rows[0][0] == "" and not header:  # the names are numbers
+        header, *rows = rows
     known = {name for some in COLUMNS.values() for name in some}
-    if rows[0][0] == "" and rows[0][1:] == [row[0] for row in rows[1:]]:
-        rows, names, sure = [row[1:] for row in rows[1:]], rows[0][1:], True
-    elif words and not {*words} & known:
-        rows, names = below.rows, rows[0]
+    is_labelled = header == ["", *(row[0] for row in rows)]
+    if is_labelled:
+        header, rows = header[1:], [row[1:] for row in rows]
+    elif known.intersection(map(str.casefold, header)):
+        return None
     n = len(rows)
     if any(len(row) != n for row in rows) or not all(NUMBER.fullmatch(w) for r in rows for w in r):
         return None
     w = np.array(rows, float).reshape(n, n)
-    if n in (2, 3) and not sure and all(parse_integers(row[:2]) for row in rows):  # could be edges
+    may_be_edges = n in (2, 3) and all(parse_integers(row[:2]) for row in rows)
+    if may_be_edges and not is_labelled:
         if is_doubly_stochastic(w) or (n == 3 and (w == w.T).all() and np.isin(w, [0, 1]).all()):
             raise ConfigError(AMBIGUOUS_MATRIX)
         return None
-    return w, names
+    return w, header or None

@@ -19,10 +19,7 @@ from scipy import sparse
 from offbeat.core.errors import ConfigError
 from offbeat.core.limits import check_memory
 from offbeat.core.names import normalize_name
-from offbeat.core.tables import (
-    NUMBER,
-    parse_integers,
-)
+from offbeat.core.tables import NUMBER, parse_integers
 from offbeat.topologies.counted import NODE_BYTES
 from offbeat.topologies.weights import TOLERANCE
 

@@ -432,12 +432,12 @@ def timed(file: File, n: PositiveInt | None = None, allow_disconnected: bool = F
 
 def _read_timed_edges(file: str, n: int | None) -> tuple[NDArray, list[str]]:
     """Return ``(round, i, j)`` of each edge as an array ``[m, 3]``, and the nodes' names."""
-    table = read_table(file, roles=COLUMNS)
-    words, below = table.titles(COLUMNS)
-    if not below.rows:
+    table = read_table(file, COLUMNS)
+    has_header = table.has_names
+    if not table.rows:
         raise ConfigError(f"{file}: has no edges; {TIMED_FORMAT}")
     table = table.named(COLUMNS, TIMED_FORMAT, ("time", "source", "target"))
-    if {*table.header} - {""} != {"time", "source", "target"}:
+    if {*table.header} != {"time", "source", "target"}:
         raise ConfigError(f"{file}: has the columns {', '.join(table.header)}; {TIMED_FORMAT}")
     names, src, dst = ends(table)
     numbers = parse_integers(names) or [-1] * len(names)
@@ -454,7 +454,7 @@ def _read_timed_edges(file: str, n: int | None) -> tuple[NDArray, list[str]]:
             )
         rows.append((t, min(i, j), max(i, j)))
     last = parse_integers(table.column("target"))
-    if not words and last == sorted(last or ()) and rows != sorted(rows, key=itemgetter(0)):
+    if not has_header and last == sorted(last or ()) and rows != sorted(rows, key=itemgetter(0)):
         raise ConfigError(
             f"{table.at(0)}: its last column may be the time; name the columns in a header, as "
             "source,target,time"

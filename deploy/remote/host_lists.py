@@ -7,7 +7,10 @@ from collections import Counter
 from pathlib import Path
 
 from offbeat.core.errors import ConfigError
-from offbeat.core.tables import read_text
+from offbeat.core.host_ranges import count_hosts, expand_hosts
+from offbeat.core.limits import check_limit
+from offbeat.core.tables import SUMMARY, find_named_header, parse_integer, read_table
+from offbeat.core.text_files import read_text
 from offbeat.runtime.network.hosts import (
     ADDRESS,
     MAX_HOSTS,
@@ -23,7 +26,14 @@ LOCALHOST = "localhost"
 MAX_SLOTS_AFTER_COLON = 16  # a larger number is probably meant as a port
 FILE_NAME = re.compile(r".*/.*|.*\.(toml|txt|csv|cfg|list|ya?ml|json)|(host|machine)(s|_?file)")
 ENTRY = re.compile(r"(?:\[[^\]]*\]|[^\s,;])+")
-RANGES = re.compile(r"\[(\d{1,9}(?:-\d{1,9})?(?:, ?\d{1,9}(?:-\d{1,9})?)*)\]")
+COLUMNS = {
+    "host": (
+        *("host", "hosts", "hostname", "hostnames", "host name", "name"),
+        *("node", "nodes", "machine", "machines", "address", "ip", "ip address"),
+    ),
+    "slots": ("slots", "gpus"),
+    "user": ("user", "username", "login"),
+}
 USER = r"[A-Za-z0-9_][A-Za-z0-9_.@-]*"
 EXAMPLE = 'Write gpu1,user@gpu2 or, in a file, a line such as "gpu1 slots=4" for each host.'
 
@@ -48,25 +58,49 @@ def read_host_list(text: str, processes: int = 1) -> Hosts | Slots:
     elif FILE_NAME.fullmatch(text) and "://" not in text:
         raise ConfigError(f"--hosts: there is no file {text}. {EXAMPLE}")
     slots: Counter[str] = Counter()
-    for number, line in enumerate(text.splitlines(), 1):
+    for number, line in _list_lines(path, text) if is_file else enumerate(text.splitlines(), 1):
         try:
             entries = _parse_line(line)
             if is_file and len({_is_address(host) for host, _ in entries}) > 1:
                 raise ConfigError("a name and an address may be one host. Put one host on a line.")
             for destination, count in entries:
                 slots[destination] += count or processes
+                check_limit(destination, slots[destination], MAX_SLOTS, "slots")
+            check_limit("the list", len(slots), MAX_HOSTS, "hosts")
         except ConfigError as error:
             place = f"{path}, line {number}: " if is_file else ""
             raise ConfigError(f"--hosts: {place}{error}") from None
-    if not 1 <= len(slots) <= MAX_HOSTS:
-        raise ConfigError(f"--hosts needs 1 to {MAX_HOSTS} hosts, not {len(slots)}. {EXAMPLE}")
+    if not slots:
+        raise ConfigError(f"--hosts needs 1 to {MAX_HOSTS} hosts, not 0. {EXAMPLE}")
     for destination, count in slots.items():
-        if count % processes or count > MAX_SLOTS:
+        if count % processes:
             raise ConfigError(
                 f"--hosts: {destination} has {count} slots. Use a multiple of --nproc-per-node "
-                f"({processes}), and at most {MAX_SLOTS}."
+                f"({processes})."
             )
     return dict(slots)
+
+
+def _list_lines(path: str, text: str) -> list[tuple[int, str]]:
+    """Return a file's numbered lines. The rows below a header become lines as MPI writes them."""
+    if find_named_header(text, COLUMNS) is None:
+        lines = enumerate(text.splitlines(), 1)
+        filled = [(at, line) for at, line in lines if line.partition("#")[0].strip(' \t,;"')]
+        has_header = len(filled) > 1 and filled[0][1].strip(' \t,;"').casefold() in COLUMNS["host"]
+        return filled[1:] if has_header else filled
+    expected = "a table of hosts has the columns host, and optionally slots and user"
+    table = read_table(path, COLUMNS, text).named(COLUMNS, expected)
+    converted = []
+    for at, cells in enumerate(table.rows):
+        row = dict(zip(table.header, cells, strict=True))
+        host, user, slots = (row.get(role, "") for role in ("host", "user", "slots"))
+        if not ENTRY.fullmatch(host) or SUMMARY.fullmatch(host):
+            raise ConfigError(f"{table.at(at)} does not name one host; {expected}")
+        line = f"{user}@{host}" if user else host
+        if "slots" in row:
+            line += f" slots={parse_integer(slots) or 0}"
+        converted.append((table.lines[at], line))
+    return converted
 
 
 def _parse_line(line: str) -> list[tuple[str, int]]:
@@ -84,10 +118,12 @@ def _parse_line(line: str) -> list[tuple[str, int]]:
             raise ConfigError(f'"{word}" follows several hosts. Give each its own slots.')
         else:
             entries[-1][1][key] = int(value)
+    count = sum(count_hosts(pattern, MAX_HOSTS) for pattern, _ in entries)
+    check_limit("the list", count, MAX_HOSTS, "hosts")
     return [
         (_parse_destination(name), options.get("slots", options.get("max_slots", 0)))
         for pattern, options in entries
-        for name in _expand_ranges(pattern)
+        for name in expand_hosts(pattern)
     ]
 
 
@@ -102,22 +138,6 @@ def _split_slots(word: str) -> tuple[str, dict[str, int]]:
             f"\"{host} slots=32\". Set ssh's port in ~/.ssh/config, and offbeat's in hosts.toml."
         )
     return host, {"slots": count}
-
-
-def _expand_ranges(pattern: str) -> list[str]:
-    """Expand gpu[01-03,07], as Slurm and pdsh write it."""
-    if not (match := RANGES.search(pattern)):
-        return [pattern]
-    names: list[str] = []
-    ends = _expand_ranges(pattern[match.end() :])
-    for part in match[1].split(","):
-        first, _, last = part.strip().partition("-")
-        numbers = range(int(first), int(last or first) + 1)
-        if not numbers or len(names) + len(numbers) * len(ends) > MAX_HOSTS:
-            raise ConfigError(f'"{pattern}" needs rising ranges of at most {MAX_HOSTS} hosts.')
-        start = pattern[: match.start()]
-        names += [f"{start}{number:0{len(first)}}{end}" for number in numbers for end in ends]
-    return names
 
 
 def _parse_destination(word: str) -> str:

@@ -62,4 +62,10 @@ def _upgrade_1_to_2(table: Table) -> None:
         stop[metric] = stop.pop("loss")
 
 
-MIGRATIONS = {1: _upgrade_1_to_2}
+def _upgrade_2_to_3(table: Table) -> None:
+    """Format 2 is that of 0.2 to 0.10, which read some tables that are now refused."""
+    if table.get("files"):
+        table.setdefault(input_rules.KEY, input_rules.GUESSING)
+
+
+MIGRATIONS = {1: _upgrade_1_to_2, 2: _upgrade_2_to_3}

@@ -6,7 +6,7 @@ from typing import Any
 
 from offbeat.core import input_rules
 from offbeat.core.errors import ConfigError
-from offbeat.core.tables import read_text
+from offbeat.core.text_files import read_text
 from offbeat.core.toml_files import load_toml
 from offbeat.runtime.experiment import files
 from offbeat.runtime.experiment.experiment import Experiment
@@ -57,8 +57,8 @@ def read_original_rules(folder: Path) -> dict[str, Any]:
     if "record" not in stored:  # the user's own file, which no run has written
         return {}
     rules = upgrade_settings(path, stored).get(input_rules.KEY)
-    if rules is None:  # only runs of 0.1 have them, and no default has changed since 0.2
-        return {}
+    if rules != input_rules.LEGACY:  # no default has changed since 0.2
+        return {} if rules is None else {input_rules.KEY: rules}
     if checkpoint.has_checkpoint(folder / "checkpoint"):
         revision = checkpoint.read(folder / "checkpoint")[0]["revision"]
     elif read_format(path, stored, "run folder", RUN_FORMAT) == 1:

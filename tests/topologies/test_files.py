@@ -154,8 +154,8 @@ def test_a_matrix_file_may_be_compressed():
 
 
 REFUSED = [
-    ("semi.csv", "0;1.5;2,5\n", 'numbers have commas as in "2,5"'),
-    ("tabs.txt", "0\t1\t0,5\n", 'numbers have commas as in "0,5"'),
+    ("semi.csv", "0;1.5;2,5\n", 'some numbers have a comma, as "2,5", and others a point'),
+    ("tabs.txt", "0\t1\t1,500\n", "may be a decimal mark or a thousands separator"),
     ("blanks.txt", "0 1 0,5\n1 2 0,5\n", 'line 1: "0,5" may be one number or two'),
     ("both.txt", "0, 1 0.5\n", "has commas and spaces between numbers"),
     ("mixed.txt", "0 1\n1,2\n", 'mixed.txt line 1: "0 1" has no comma, but other lines do'),
@@ -170,7 +170,7 @@ REFUSED = [
         "has {...} that are not attributes of every",
     ),
     ("graph.dot", "graph { a -- b }\n", "has {...} that are not attributes of every edge;"),
-    ("a.tgf", "1 a\n2 b\n#\n1 2\n", 'a.tgf line 3: is "#" alone, which separates nodes from'),
+    ("a.tgf", "1 a\n2 b\n#\n1 2\n", 'a.tgf: has a line "#", which separates nodes from'),
     ("hash.csv", "#ai,bob\nbob,#ml\n", "a comment or a name that begins with #"),
     ("parts.csv", "from,to\nann,bob\ncid,dan\n", "cut off from the largest: cid, dan;"),
     (
@@ -190,10 +190,10 @@ REFUSED = [
         MARKET.replace("coordinate", "array") + "real general\n9999999 9999999\n1\n",
         "has 1 entries, not the number that its header declares",
     ),
-    ("head.csv", "source,target\n", "head.csv: the graph has no nodes"),
+    ("head.csv", "source,target\n", "head.csv: has no nodes"),
     ("when.csv", "i,j,t\n1,2,0\n2,3,1\n", 'has times; use timed("when.csv"), or to merge all'),
     ("konect", "% sym positive\n1 2 1 12345\n", '"1 2 1 12345" has 4 columns and no header'),
-    ("asym", "% asym unweighted\n1 2\n", "declares directed edges (asym)"),
+    ("asym", "% asym unweighted\n1 2\n", "so that every node reaches every other"),
     ("bip", "% bip unweighted\n1 2\n", "numbered separately (bip)"),
     ("half.txt", "1 2\n1.5 2\n1 3", 'half.txt line 2: "1.5 2": "1.5" is not a node'),
     ("zeros.txt", "1 02\n2 3\n", '"02" and "2" may be one node or two'),

@@ -13,6 +13,7 @@ from offbeat.core.imports import import_optional
 from offbeat.core.input_rules import is_legacy
 from offbeat.core.logs import log
 from offbeat.core.names import list_names, normalize_name
+from offbeat.core.tables import REMARKS
 from offbeat.workers.data.csv_files import read_frame
 
 if TYPE_CHECKING:
@@ -38,7 +39,21 @@ def read_csv(
         ConfigError: A column is missing, a value is missing, or a feature is not a number.
     """
     target, column = (name and normalize_name(name) for name in (target, column))
-    return _split_columns(path, read_frame(path, separators, target), target, column)
+    frame = read_frame(path, separators, target)
+    folded = {name.casefold(): name for name in frame}
+    target, column = (
+        name if not name or name in frame else folded.get(name.casefold(), name)
+        for name in (target, column)
+    )
+    remarks = [
+        name
+        for name, values in frame.items()
+        if REMARKS.fullmatch(name.casefold())
+        and name not in (target, column)
+        and (values.dtype.kind not in "biuf" or values.isna().all())
+    ]
+    _warn_unused(path, remarks, "remarks")
+    return _split_columns(path, frame.drop(columns=remarks), target, column)
 
 
 def read_parquet(
@@ -166,7 +181,8 @@ def is_number(text: str) -> bool:
 
 def _check_header(path: Path, header: list[str], target: str | None, column: str | None) -> None:
     """Raise ConfigError if the header has empty or repeated names, or lacks a requested one."""
-    if all(map(is_number, header)):
+    is_numbered = header == [str(at) for at in range(len(header))]  # as pandas names columns
+    if all(map(is_number, header)) and not is_numbered:
         raise ConfigError(f"{path}: its first line has numbers; a header with names is needed")
     if "" in header:
         raise ConfigError(

@@ -1,6 +1,5 @@
-"""CSV data sets as people and spreadsheets save them, read into a clean pandas frame."""
+"""CSV data sets: ``core.tables`` finds their layout, and pandas parses their many cells."""
 
-import csv
 import io
 import re
 import warnings
@@ -10,9 +9,17 @@ from typing import TYPE_CHECKING
 
 from offbeat.core.errors import ConfigError
 from offbeat.core.imports import import_optional
-from offbeat.core.input_rules import is_legacy
-from offbeat.core.names import normalize_name
-from offbeat.core.tables import MAX_TITLE_LINES, NUMBER, read_text
+from offbeat.core.input_rules import is_legacy, refuses_ambiguity
+from offbeat.core.tables import (
+    DECIMAL_COMMA,
+    NUMBER,
+    SUMMARY,
+    Header,
+    check_decimal_commas,
+    find_header,
+    is_index,
+)
+from offbeat.core.text_files import read_text
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -21,35 +28,17 @@ __all__: list[str] = []
 
 # What pandas reads as missing, except "None", which is a common name of a class.
 MISSING = (
-    "",
-    "NA",
-    "N/A",
-    "n/a",
-    "<NA>",
-    "#NA",
-    "#N/A",
-    "#N/A N/A",
-    "NULL",
-    "null",
-    "NaN",
-    "nan",
-    "-NaN",
-    "-nan",
-    "1.#IND",
-    "-1.#IND",
-    "1.#QNAN",
-    "-1.#QNAN",
+    *("", "NA", "N/A", "n/a", "<NA>", "#NA", "#N/A", "#N/A N/A", "NULL", "null"),
+    *("NaN", "nan", "-NaN", "-nan", "1.#IND", "-1.#IND", "1.#QNAN", "-1.#QNAN"),
 )
-DECIMAL_COMMA = r"[+-]?\d*,\d+(?:[eE][+-]?\d+)?"
-THOUSANDS = r"[+-]?[1-9]\d{0,2},\d{3}"  # such as 1,234, whose comma is ambiguous
 FLAGS = {"true": True, "false": False}
 
 
 def read_frame(path: Path, separators: Sequence[str], target: str | None) -> "pd.DataFrame":
     """Read a table with a header. Each column becomes numbers, booleans or text.
 
-    Titles above the header, empty rows and columns, and spaces around cells are left out. Missing
-    values are NaN.
+    Titles above the header, empty rows and columns, an index without a name, and spaces around
+    cells are left out. Missing values are NaN.
 
     Args:
         path: The file.
@@ -57,72 +46,65 @@ def read_frame(path: Path, separators: Sequence[str], target: str | None) -> "pd
         target: The name of one column, by which the header is told from a title.
     """
     pandas = import_optional("pandas", "data", f"{path}")
-    text = read_text(path).replace("\r\n", "\n").replace("\r", "\n")
-    lines = text.split("\n", MAX_TITLE_LINES)[:MAX_TITLE_LINES]
-    header_line = _find_header(lines, separators, target)
-    used = [one for one in separators if len(_split(lines[header_line], one)) > 1]
-    if len(used) > 1:
-        marks = " and ".join(used).replace("\t", "tab")
-        raise ConfigError(f"{path}: its header has both {marks}; keep one")
-    separator = (used or separators)[0]
+    text = read_text(path)
+    line, separator, names = _locate_header(path, text, separators, target)
     # Blank the titles, and then the rows of empty cells. pandas skips blank lines but counts them,
     # so its error messages have the file's line numbers.
-    text = "\n" * header_line + text.split("\n", header_line)[-1]
+    text = "\n" * (line - 1) + text.split("\n", line - 1)[-1]
     text = re.sub(rf'(?m)^(?:[{separator} \t]|"")+$', "", text)
-
-    def read(**options: object) -> "pd.DataFrame":
-        return pandas.read_csv(
-            io.StringIO(text),
-            sep=separator,
-            skipinitialspace=True,
-            keep_default_na=False,
-            **options,
-        )
-
     try:
-        header = read(header=None, nrows=1, dtype=str).iloc[0]
         with warnings.catch_warnings(action="error", category=pandas.errors.ParserWarning):
-            frame = read(index_col=False, low_memory=False, na_values=MISSING)
+            frame = pandas.read_csv(
+                io.StringIO(text),
+                sep=separator,
+                skipinitialspace=True,
+                index_col=False,
+                low_memory=False,
+                keep_default_na=False,
+                na_values=MISSING,
+            )
     except pandas.errors.ParserWarning:
         raise ConfigError(f"{path}: its rows have more values than its header has names") from None
     except ValueError as error:  # pandas' errors derive from it
         raise ConfigError(f"{path}: cannot be read: {str(error).strip()}") from None
-    names = [normalize_name(name) for name in header]
-    filled = [at for at, name in enumerate(names) if name or frame.iloc[:, at].notna().any()]
-    frame = frame.iloc[:, filled]
-    frame.columns = pandas.Index([names[at] for at in filled])
+    kept = [at for at, name in enumerate(names) if name or frame.iloc[:, at].notna().any()]
+    if not names[kept[0]] and is_index([str(cell) for cell in frame.iloc[:, kept[0]]]):
+        del kept[0]
+    frame = frame.iloc[:, kept]
+    frame.columns = pandas.Index([names[at] for at in kept])
+    first_cells = [str(cell).strip() for cell in frame.iloc[:, 0]]
+    is_summary = first_cells and SUMMARY.fullmatch(first_cells[-1])
+    if is_summary and first_cells.count(first_cells[-1]) == 1 and refuses_ambiguity():
+        raise ConfigError(f'{path}: its row "{first_cells[-1]}" summarises the others. Remove it.')
     if not is_legacy():  # a run stored under the first input rules keeps pandas' own types
         _convert_text(path, frame, separator)
     return frame
 
 
-def _split(line: str, separator: str) -> list[str]:
-    try:
-        return next(csv.reader([line], delimiter=separator, skipinitialspace=True), [])
-    except csv.Error:  # a field of more than 128 KB, which cannot be a column name
-        return []
+def _locate_header(path: Path, text: str, separators: Sequence[str], target: str | None) -> Header:
+    """Return the row that names ``target``, else the first with several cells, else the first."""
 
+    def has_several_cells(row: Header, above: list[list[str]]) -> bool:
+        return sum(map(bool, row.cells)) > 1
 
-def _find_header(lines: Sequence[str], separators: Sequence[str], target: str | None) -> int:
-    """Return the index of the line that names ``target``, else of the first with several cells.
+    def names_target(row: Header, above: list[list[str]]) -> bool:
+        # A row of data may have it as a value. That has a number, and is as wide as its header.
+        is_like_above = sum(map(bool, row.cells)) in (sum(map(bool, cells)) for cells in above)
+        is_data = is_like_above and any(map(NUMBER.fullmatch, row.cells))
+        is_named = str(target).casefold() in map(str.casefold, row.cells)
+        return is_named and has_several_cells(row, above) and not is_data
 
-    A row of data may contain ``target`` as a value. It is recognised by having a number, and as
-    many cells as an earlier line, which is then the header.
-    """
-    first = None
-    for at, line in enumerate(lines):
-        if first is not None and lines[at - 1].count('"') % 2:
-            break  # a quoted cell continues on this line
-        for separator in separators:
-            cells = [cell for cell in map(normalize_name, _split(line, separator)) if cell]
-            if len(cells) < 2:
-                continue
-            first = at if first is None else first
-            widths_above = (sum(map(bool, _split(above, separator))) for above in lines[:at])
-            is_data = any(map(NUMBER.fullmatch, cells)) and len(cells) in widths_above
-            if target in cells and not is_data:
-                return at
-    return first or 0
+    found = (
+        find_header(text, separators, names_target)
+        or find_header(text, separators, has_several_cells)
+        or find_header(text, separators[:1], lambda row, above: True)
+    )
+    if not found:
+        raise ConfigError(f"{path}: cannot be read: it has no header")
+    if len(found) > 1:
+        marks = " and ".join(header.delimiter for header in found).replace("\t", "tab")
+        raise ConfigError(f"{path}: its header has both {marks}; keep one")
+    return found[0]
 
 
 def _convert_text(path: Path, frame: "pd.DataFrame", separator: str) -> None:
@@ -140,7 +122,7 @@ def _convert_text(path: Path, frame: "pd.DataFrame", separator: str) -> None:
     for at in text_columns:
         cells = frame.iloc[:, at].dropna().astype(str).str.strip()
         cells = cells[~cells.isin(MISSING)]
-        with_comma = cells.str.fullmatch(DECIMAL_COMMA)
+        with_comma = cells.str.fullmatch(DECIMAL_COMMA.pattern)
         numeric = with_comma | cells.str.fullmatch(NUMBER.pattern)
         if (numeric | (cells == "None")).all() and numeric.any():
             commas += cells[with_comma].tolist()
@@ -149,13 +131,4 @@ def _convert_text(path: Path, frame: "pd.DataFrame", separator: str) -> None:
         elif cells.str.lower().isin(FLAGS).all():
             cells = cells.str.lower().map(FLAGS)
         frame.isetitem(at, cells.reindex(frame.index))
-    if commas and has_points:
-        raise ConfigError(
-            f'{path}: some numbers have a comma, as "{commas[0]}", and others a point. Use one '
-            "decimal mark, and no thousands separators."
-        )
-    if commas and separator != ";" and all(re.fullmatch(THOUSANDS, cell) for cell in commas):
-        raise ConfigError(
-            f'{path}: the comma in "{commas[0]}" may be a decimal mark or a thousands separator. '
-            "Write numbers with a decimal point and without separators."
-        )
+    check_decimal_commas(path, commas, has_points, separator)

@@ -21,7 +21,8 @@ from offbeat.core.input_rules import is_legacy
 from offbeat.core.limits import check_memory
 from offbeat.core.names import normalize_name, warn_of_similar_names
 from offbeat.core.registry import Reads
-from offbeat.core.tables import READ_ERRORS, get_suffix, open_utf8, parse_integers
+from offbeat.core.tables import parse_integers
+from offbeat.core.text_files import READ_ERRORS, get_suffix, open_utf8
 from offbeat.workers.data import hub, idx, images, leaf
 from offbeat.workers.data.columns import is_number, read_csv, read_parquet
 

@@ -9,7 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.core.errors import ConfigError
-from offbeat.core.tables import read_bytes
+from offbeat.core.text_files import read_bytes
 
 __all__: list[str] = []
 

@@ -9,7 +9,7 @@ from numpy.typing import NDArray
 from scipy.sparse import csr_array
 
 from offbeat.core.errors import ConfigError
-from offbeat.core.tables import read_utf8
+from offbeat.core.text_files import read_text
 
 __all__ = ["Leaf", "OfUser", "one_hot", "read_leaf"]
 
@@ -42,7 +42,7 @@ def read_leaf(paths: Sequence[Path]) -> tuple[NDArray, NDArray, NDArray]:
     users = list[str]()
     for path in paths:
         try:
-            file = msgspec.json.decode(read_utf8(path), type=Leaf)
+            file = msgspec.json.decode(read_text(path), type=Leaf)
             counts = dict(zip(map(str, file.users), file.num_samples, strict=False))
             if counts.keys() != file.user_data.keys():
                 raise ValueError("users, num_samples and user_data list different users")

@@ -278,7 +278,7 @@ class Routed(Links):
     """The network that ``graph`` builds: shared links from a file, with shortest-path routing."""
 
     def __init__(self, path: str, workers: list[str] | None, server: str, loss: float) -> None:
-        table = read_table(path, roles=COLUMNS).named(COLUMNS, EXPECTED_FORMAT)
+        table = read_table(path, COLUMNS).named(COLUMNS, EXPECTED_FORMAT)
         if missing := COLUMNS.keys() - table.header - {"latency_s"}:
             raise ConfigError(f"{path}: has no {min(missing)}; {EXPECTED_FORMAT}")
         rates = table.numbers("bandwidth")

@@ -14,30 +14,31 @@ completed. Times are seconds, ``1-02:03:04`` or ISO 8601, in one notation per fi
 """
 
 import json
-import math
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from datetime import UTC, datetime
 from functools import cache
-from itertools import pairwise, product
+from itertools import pairwise
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from offbeat.core.errors import CodeForbidden, ConfigError
+from offbeat.core.host_ranges import count_hosts, expand_hosts
 from offbeat.core.imports import forbid_code
-from offbeat.core.input_rules import is_legacy
+from offbeat.core.input_rules import is_legacy, refuses_ambiguity
 from offbeat.core.limits import check_limit
 from offbeat.core.logs import log
 from offbeat.core.names import list_names, match_names, warn_of_similar_names
 from offbeat.core.tables import (
     NUMBER,
+    SUMMARY,
     Table,
-    natural_sort_key,
+    find_named_header,
     parse_integer,
     parse_integers,
     read_table,
-    read_text,
 )
+from offbeat.core.text_files import read_text
 from offbeat.core.toml_files import load_toml
 from offbeat.workers.work.contract import WORK
 
@@ -50,7 +51,7 @@ COLUMNS = {
     "start": ("start", "start_s", "start_time"),
     "end": ("end", "end_s", "end_time"),
 }
-SUMMARIES = ("total", "grand total", "sum", "mean", "average")  # a spreadsheet's last row
+SLURM_COLUMNS = {name: (name,) for name in ("jobid", "nodelist", "start", "end", "state")}
 ORDERS = ("worker", "seconds"), ("worker", "start", "end")  # without a header
 EXPECTED_FORMAT = (
     "a trace has worker,seconds or worker,start,end or, below a header, worker,start,duration"
@@ -60,6 +61,8 @@ SACCT = "TZ=UTC sacct --parsable2 --format=JobID,NodeList,Start,End,State"
 SWF_UNFINISHED = (0, 4, 5)  # the statuses of jobs that failed or were cancelled
 RATE = "offbeat_worker_jobs_per_second"
 SWF_FIELDS = 18  # fields per job in the Standard Workload Format
+# It begins with a job, or with comments ("; Version: 2.2") above a line of numbers.
+SWF = re.compile(r"(?:;.*\n\s*)++[-\d. \t]+(?:\n|\Z)|(?:[-\d.]+[ \t]+){17}[-\d.]+[ \t]*(?:\n|\Z)")
 JOB = "offbeat job"  # the category of jobs in an exported timeline
 BATCH_EVENT = "batch_size"  # in a run's trace: from this job on, a worker computes other samples
 UNEVEN = "uneven"  # marks a run's trace in which jobs differ in their number of local steps
@@ -69,6 +72,8 @@ UNKNOWN_STEPS = (
     "same number"
 )
 MAX_TIME_S = 1e11  # the year 5138 as a Unix time; larger values are probably milliseconds
+DAY_NUMBERS = 30_000, 60_000  # a spreadsheet's dates from 1982 to 2064
+MAX_NODES = 200_000  # of one Slurm job
 MAX_JOBS = 10_000_000  # jobs that are generated from one trace
 
 
@@ -128,6 +133,12 @@ def read_worker_names(path: Path) -> list[str]:
     return names
 
 
+def natural_sort_key(name: str) -> list[tuple[int, int, str]]:
+    """Return a sort key that orders digits by value, so that "w2" comes before "w10"."""
+    parts = re.findall(r"\d{1,100}|\D+", name)
+    return [(0, int(part), "") if part.isdecimal() else (1, 0, part) for part in parts]
+
+
 def trace_file(path: Path) -> Path:
     """Return the trace file of a run folder; a path to a file is returned unchanged."""
     return path / "trace.jsonl" if path.is_dir() else path
@@ -141,14 +152,13 @@ def _read_jobs(path: Path) -> list[TracedJob]:
         found = _read_run_jobs(path, text)
     elif text.lstrip()[:1] in ("[", "{"):
         found = _read_json_jobs(path, text)
-    elif "|" in text.partition("\n")[0] or text.lstrip()[:5].casefold() == "jobid":
-        found = _read_table_jobs(_parse_slurm(path, text))
-    elif text.startswith(";") or len(text.partition("\n")[0].split()) == SWF_FIELDS:
+    elif SWF.match(text.lstrip()):
         found = _read_table_jobs(_parse_swf(path, text))
+    elif re.search(r"(?i)\b(jobid|nodelist)\b", text.partition("\n")[0]) or _has_node_lists(text):
+        found = _read_table_jobs(_parse_slurm(path, text))
     else:
-        found = _read_table_jobs(
-            read_table(path, text, COLUMNS).named(COLUMNS, EXPECTED_FORMAT, *ORDERS)
-        )
+        table = read_table(path, COLUMNS, text).named(COLUMNS, EXPECTED_FORMAT, *ORDERS)
+        found = _read_table_jobs(table)
     if not (jobs := sorted(found, key=lambda job: (job.start_s, job.seconds))):
         raise ConfigError(f"{path}: has no job that began and ended normally")
     return jobs
@@ -158,7 +168,7 @@ def _read_jobs(path: Path) -> list[TracedJob]:
 
 
 def _read_table_jobs(table: Table) -> Iterator[TracedJob]:
-    roles_present = set(table.header) - {""}
+    roles_present = set(table.header)
     if roles_present not in (
         {"worker", "seconds"},
         *({"worker", "start", e} for e in ("end", "seconds")),
@@ -175,6 +185,10 @@ def _read_table_jobs(table: Table) -> Iterator[TracedJob]:
             (starts,) = _parse_times(table, "start")
         else:
             starts = [float(row) for row in range(len(durations))]
+    # A difference of day numbers is a fraction of a day, unless the job took that long.
+    may_be_days = "end" in roles_present or ("start" in roles_present and max(durations or [1]) < 1)
+    if may_be_days and refuses_ambiguity():
+        _refuse_day_numbers(table)
     worker_names = table.column("worker") if is_legacy() else _fill_workers(table)
     for at, name in enumerate(worker_names):
         if NUMBER.fullmatch(name) and parse_integer(name) is None:
@@ -183,6 +197,17 @@ def _read_table_jobs(table: Table) -> Iterator[TracedJob]:
     yield from map(
         TracedJob, places, parse_integers(worker_names) or worker_names, starts, durations
     )
+
+
+def _refuse_day_numbers(table: Table) -> None:
+    """Raise ConfigError if all starts are numbers that a spreadsheet would show as dates."""
+    earliest, latest = DAY_NUMBERS
+    starts = table.column("start")
+    if starts and all(NUMBER.fullmatch(s) and earliest < float(s) < latest for s in starts):
+        raise ConfigError(
+            f"{table.at(0)}: its times may be a spreadsheet's day numbers, or seconds. Format "
+            "dates as 2026-03-04 10:00:05 before you save them, or count seconds from 0."
+        )
 
 
 def _fill_workers(table: Table) -> list[str]:
@@ -194,7 +219,7 @@ def _fill_workers(table: Table) -> list[str]:
             f"{table.at(cells.index(''))} has no worker. Name the worker in every row, or only in "
             "the first of its rows."
         )
-    if named and cells[-1].casefold().rstrip(":") in SUMMARIES and named.count(cells[-1]) == 1:
+    if named and SUMMARY.fullmatch(cells[-1]) and named.count(cells[-1]) == 1:
         raise ConfigError(f"{table.at(len(cells) - 1)} summarises the rows above. Remove it.")
     for at in range(1, len(cells)):
         cells[at] = cells[at] or cells[at - 1]
@@ -242,29 +267,39 @@ def _parse_time(word: str) -> tuple[str, float]:
     return "date with a zone", date.timestamp()
 
 
+def _has_node_lists(text: str) -> bool:
+    header = find_named_header(text, SLURM_COLUMNS)
+    return header is not None and "nodelist" in map(str.casefold, header.cells)
+
+
 def _parse_slurm(path: Path, text: str) -> Table:
     """Convert sacct output to one row per job and node. Steps and failed jobs are skipped."""
-    head, *lines = (line.split("|") for line in text.splitlines() if line.strip())
-    names = [name.casefold() for name in head]
-    table = Table(str(path), "|", [], [], header=["worker", "start", "end"])
-    if not {"jobid", "nodelist", "start", "end"} <= set(names):
-        raise ConfigError(f"{path}: has the columns {'|'.join(head)}; write it with {SACCT}")
+    try:
+        jobs = read_table(path, SLURM_COLUMNS, text)
+    except ConfigError as error:
+        raise ConfigError(f"{error}; write it with {SACCT}") from None
+    names = [name.casefold() for name in jobs.header]
+    if jobs.delimiter == " " or not {"jobid", "nodelist", "start", "end"} <= set(names):
+        raise ConfigError(f"{path}: lacks columns or their delimiters; write it with {SACCT}")
     if "state" not in names and not is_legacy():
         _warn_of_missing_state(path)
-    for number, fields in enumerate(lines, start=2):
-        if len(fields) != len(names):
-            raise ConfigError(
-                f"{path} line {number}: has {len(fields)} columns, and its header {len(names)}; "
-                f"names may have a | in them: write it with {SACCT}"
-            )
-        row = dict(zip(names, fields, strict=True))
-        dates = [row["start"], row["end"]]
-        if "." in row["jobid"] or not all(date[:1].isdecimal() for date in dates):
-            continue
-        if row.get("state", "COMPLETED") != "COMPLETED" and not is_legacy():
-            continue
-        for node in _expand_hosts(row["nodelist"]) if row["nodelist"] != "None assigned" else ():
-            table.lines.append(number)
+    completed = []
+    for line, cells in zip(jobs.lines, jobs.rows, strict=True):
+        job = dict(zip(names, cells, strict=True))
+        dates = [job["start"], job["end"]]
+        has_run = all(date[:1].isdecimal() for date in dates) and job["nodelist"] != "None assigned"
+        has_failed = job.get("state", "COMPLETED").upper() != "COMPLETED" and not is_legacy()
+        if has_run and not has_failed and "." not in job["jobid"]:
+            patterns = re.findall(r"(?:\[[^\[\]]*\]|[^,])+", job["nodelist"])
+            completed += [(line, pattern, dates) for pattern in patterns]
+    count = sum(count_hosts(pattern, MAX_NODES) for _, pattern, _ in completed)
+    check_limit(str(path), count, MAX_JOBS, "jobs")
+    table = Table(str(path), "|", [], [], header=["worker", "start", "end"])
+    for line, pattern, dates in completed:
+        for node in expand_hosts(pattern):
+            if "[" in node:
+                raise ConfigError(f'{path} line {line}: cannot read the node list "{node[:40]}"')
+            table.lines.append(line)
             table.rows.append([node, *dates])
     return table
 
@@ -276,38 +311,6 @@ def _warn_of_missing_state(path: Path) -> None:
         path,
         SACCT,
     )
-
-
-def _expand_hosts(text: str) -> Iterator[str]:
-    """Expand a Slurm node list.
-
-    >>> [*_expand_hosts("gpu1,cn[08-10,12]")]
-    ['gpu1', 'cn08', 'cn09', 'cn10', 'cn12']
-    """
-    for name in re.findall(r"(?:[^,\[]|\[[^\]]*\])+", text):
-        parts = re.split(r"(\[[^\]]*\])", name)
-        count = math.prod(sum(map(len, _read_ranges(part))) for part in parts[1::2])
-        check_limit(f'the node list "{name[:40]}"', count, MAX_JOBS, "nodes")
-        yield from map("".join, product(*map(_expand_ranges, parts)))
-
-
-def _read_ranges(part: str) -> list[range]:
-    """Return the numbers in brackets such as [08-10,12]."""
-    ranges = [re.fullmatch(r"(\d{1,18})(?:-(\d{1,18}))?", one) for one in part[1:-1].split(",")]
-    if None in ranges:
-        raise ConfigError(f'cannot read the node numbers "{part[:40]}"; write it with {SACCT}')
-    return [range(int(one[1]), int(one[2] or one[1]) + 1) for one in ranges if one]
-
-
-def _expand_ranges(part: str) -> list[str]:
-    if not part.startswith("["):
-        return [part]
-    ends = [one.partition("-")[::2] for one in part[1:-1].split(",")]
-    return [
-        f"{number:0{len(first)}}"
-        for first, last in ends
-        for number in range(int(first), min(int(last or first), int(first) + MAX_JOBS) + 1)
-    ]
 
 
 def _parse_swf(path: Path, text: str) -> Table:

@@ -12,8 +12,8 @@ from numpy.typing import NDArray
 
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import Positive, PositiveInt, Reads, Seed
-from offbeat.core.tables import read_bytes
 from offbeat.core.tensors import to_device
+from offbeat.core.text_files import read_bytes
 from offbeat.workers.data import hub, plays
 from offbeat.workers.tasks.contract import HELD_OUT, TASKS
 from offbeat.workers.tasks.locking import synchronized

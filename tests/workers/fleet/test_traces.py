@@ -100,7 +100,7 @@ def test_shuffled_rows_are_the_same_fleet(tmp_path):
             "write it with TZ=UTC sacct --parsable2",
         ),
         ("JobID|NodeList|Start|End\n1.0|a|2026-01-01|2026-01-02\n", "no job that began and ended"),
-        ("JobID|NodeList|Start|End\n1|a|b|c|d\n", "has 5 columns, and its header 4"),
+        ("JobID|NodeList|Start|End\n1|a|b|c|d\n", "has 5 columns, and line 1 has 4"),
         ("; log\n1 2 3\n", "which has 18 numbers"),
         ("1 0 5 30 1 -1 -1 1 -1 -1 1 -1 -1 -1 -1 -1 -1 -1\n", "no job has a user id"),
         ('{"traceEvents": [{"ph": "X", "name": "aten::mm", "cat": "cpu_op"}]}', "with steps"),
