@@ -1,7 +1,9 @@
 """Size limits of settings, and memory estimates that are checked before anything is allocated."""
 
+import json
 import os
 from collections.abc import Mapping
+from typing import Any
 
 import psutil
 
@@ -15,6 +17,7 @@ MAX_LOCAL_STEPS = 10**15  # of a job; the counts of a run still fit 64 bits
 MAX_CELLS = 10**6  # of a study
 MAX_SEEDS = 10**6  # of a study
 MAX_NESTING = 32  # brackets in a spec string; lists and tables in a file
+TOO_DEEP = f"its lists and tables exceed the limit of {MAX_NESTING} levels of nesting."
 SMALL_BYTES = 2**27  # smaller estimates are not worth a system call
 
 
@@ -70,6 +73,14 @@ def check_nesting(setting: str, value: object) -> None:
         elif isinstance(item, list | tuple):
             nested = (inner for inner in item if not isinstance(inner, int | float))
             pending += [(name, inner, depth + 1) for inner in nested]
+
+
+def parse_json(text: str | bytes, source: object) -> Any:
+    """Parse JSON; raises ConfigError, which names ``source``, if it is nested too deeply."""
+    try:
+        return json.loads(text)
+    except RecursionError:
+        raise ConfigError(f"{source}: {TOO_DEEP}") from None
 
 
 def _measure_brackets(text: str) -> int:

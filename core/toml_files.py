@@ -7,10 +7,33 @@ from pathlib import Path
 from typing import Any
 
 from offbeat.core.errors import ConfigError
-from offbeat.core.limits import MAX_NESTING, check_nesting
+from offbeat.core.limits import MAX_NESTING, TOO_DEEP, check_nesting
 from offbeat.core.text_files import read_text
 
-TOO_DEEP = f"its lists and tables exceed the limit of {MAX_NESTING} levels of nesting."
+TEXT_OR_COMMENT = re.compile(
+    r'''"""(?:[^\\]|\\.)*?"{3,5}|'{3}.*?'{3,5}|"(?:[^"\\\n]|\\.)*+"?|'[^'\n]*+'|#[^\n]*''',
+    re.DOTALL,
+)
+DEEP_KEY = re.compile(rf"(?:\.[ \t]*+[\w-]++[ \t]*+){{{MAX_NESTING}}}")
+
+
+def parse_toml(text: str, setting: str = "") -> dict[str, Any]:
+    """Parse TOML whose nesting is limited; error messages begin with ``setting``.
+
+    Raises:
+        ConfigError: It is nested too deeply.
+        ValueError: It is not TOML.
+    """
+    too_deep = ConfigError(f"{setting}: {TOO_DEEP}" if setting else TOO_DEEP)
+    # The time and memory that tomllib needs grow with the square of a dotted key's length.
+    if DEEP_KEY.search(TEXT_OR_COMMENT.sub("x", text)):
+        raise too_deep
+    try:
+        table = tomllib.loads(text)
+    except RecursionError:
+        raise too_deep from None
+    check_nesting(setting, table)
+    return table
 
 
 def load_toml(path: Path) -> dict[str, Any]:
@@ -21,15 +44,11 @@ def load_toml(path: Path) -> dict[str, Any]:
     """
     text = read_text(path)
     try:
-        table = tomllib.loads(text)
-        check_nesting("", table)
-    except RecursionError:
-        raise ConfigError(f"{path}: {TOO_DEEP}") from None
+        return parse_toml(text)
     except ConfigError as error:
         raise ConfigError(f"{path}: {error}") from None
     except ValueError as error:  # also of an integer with thousands of digits
         raise ConfigError(f"{path}: is not TOML: {error}{_name_character(text, error)}") from None
-    return table
 
 
 def _name_character(text: str, error: ValueError) -> str:

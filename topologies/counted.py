@@ -11,6 +11,7 @@ from offbeat.core.tables import parse_integers
 __all__: list[str] = []
 
 NODE_BYTES = 200  # in a networkx graph, at least
+MAX_ISOLATED = 100_000  # nodes that a file declares and never mentions
 COUNT = re.compile(r"\A((?:\s*[#%][^\n]*\n)*\s*)(\d{1,30})[ \t,;]*\n(?=\s*\S)", re.ASCII)
 
 
@@ -65,6 +66,7 @@ def complete_nodes(names: list[str], n: int) -> list[str]:
     """Return the n nodes of a list of edges that names ``names``; the others are isolated."""
     if len(names) == n:
         return names
+    check_limit("the node count", n - len(names), MAX_ISOLATED, "nodes without an edge")
     numbered = [str(i) for i in range(n)]
     if not set(names) <= set(numbered):
         raise ConfigError(f"its first line counts {n} nodes, but its edges join {len(names)}.")

@@ -42,7 +42,7 @@ COLUMNS = {
 }
 USE_METROPOLIS = 'set weights = "metropolis"'
 IGNORE_WEIGHTS = f"if the weights are not mixing weights, {USE_METROPOLIS}"
-ATTRIBUTES = re.compile(r"(?m)(\{.*\})[ \t]*$")  # edge attributes, as networkx writes them
+ATTRIBUTES = re.compile(r"(?m)^([^{\n]*+)(\{.*\})[ \t]*$")  # as networkx writes them
 DECLARES_DIRECTED = re.compile(r"(?m)^(% *asym|# Directed graph)\b")  # as KONECT and SNAP do
 
 Edge = tuple[Hashable, Hashable, dict[str, object]]
@@ -289,12 +289,12 @@ def _split_attributes(text: str) -> tuple[str, list[dict[str, object]]]:
     if not any(matches):
         return text, []
     try:
-        attributes = [dict(ast.literal_eval(match[1] if match else "")) for match in matches]
+        attributes = [dict(ast.literal_eval(match[2] if match else "")) for match in matches]
     except (ValueError, SyntaxError, TypeError, RecursionError, MemoryError):
         raise ConfigError(
             f"has {{...}} that are not attributes of every edge; {EXPECTED_FORMATS}"
         ) from None
-    return ATTRIBUTES.sub("", text), attributes
+    return ATTRIBUTES.sub(r"\1", text), attributes
 
 
 def _parse_matrix(table: Table) -> GraphOrMatrix | None:

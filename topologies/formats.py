@@ -17,10 +17,10 @@ from numpy.typing import NDArray
 from scipy import sparse
 
 from offbeat.core.errors import ConfigError
-from offbeat.core.limits import check_memory
+from offbeat.core.limits import check_limit, check_memory
 from offbeat.core.names import normalize_name
 from offbeat.core.tables import NUMBER, parse_integers
-from offbeat.topologies.counted import NODE_BYTES
+from offbeat.topologies.counted import MAX_ISOLATED, NODE_BYTES
 from offbeat.topologies.weights import TOLERANCE
 
 __all__: list[str] = []
@@ -172,6 +172,7 @@ def _parse_matrix_market(text: str) -> GraphOrMatrix:
     dense_entries = n * (n + 1) // 2 if symmetric else n * n
     if len(entries) != (rest[0] if rest else dense_entries):
         raise ConfigError(f"has {len(entries)} entries, not the number that its header declares")
+    check_limit("its size", n - 2 * len(entries), MAX_ISOLATED, "nodes without an edge")
     head = f"%%MatrixMarket {' '.join(kind)}".replace("integer", "real")
     text = "\n".join([head, *map(" ".join, rows)]).replace("+", "")
     from scipy.io import mmread
@@ -265,8 +266,8 @@ XML = r"\A\s*(<[?!][^<]*)*<"  # up to the name of the root element
 FORMATS = {
     "GraphML": GraphFormat(re.compile(XML + r"graphml\b"), ".graphml", _parse_graphml),
     "GEXF": GraphFormat(re.compile(XML + r"gexf\b"), ".gexf", _parse_gexf),
-    "GML": GraphFormat(re.compile(r"(?m)^\s*graph\s*\["), ".gml", _parse_gml),
-    "Pajek": GraphFormat(re.compile(r"(?mi)^\s*\*(network|vertices)\b"), ".net", _parse_pajek),
+    "GML": GraphFormat(re.compile(r"(?m)^[ \t]*graph\s*\["), ".gml", _parse_gml),
+    "Pajek": GraphFormat(re.compile(r"(?mi)^[ \t]*\*(network|vertices)\b"), ".net", _parse_pajek),
     "Matrix Market": GraphFormat(re.compile(r"\A%%MatrixMarket\b"), ".mtx", _parse_matrix_market),
     "node-link JSON": GraphFormat(re.compile(r"\A\s*\{"), ".json", _parse_json),
 }

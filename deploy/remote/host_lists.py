@@ -4,6 +4,7 @@ import ipaddress
 import os
 import re
 from collections import Counter
+from functools import cache
 from pathlib import Path
 
 from offbeat.core.errors import ConfigError
@@ -25,7 +26,7 @@ __all__: list[str] = []
 LOCALHOST = "localhost"
 MAX_SLOTS_AFTER_COLON = 16  # a larger number is probably meant as a port
 FILE_NAME = re.compile(r".*/.*|.*\.(toml|txt|csv|cfg|list|ya?ml|json)|(host|machine)(s|_?file)")
-ENTRY = re.compile(r"(?:\[[^\]]*\]|[^\s,;])+")
+ENTRY = re.compile(r"(?:\[[^\[\]]*+\]|[^\s,;])+")
 COLUMNS = {
     "host": (
         *("host", "hosts", "hostname", "hostnames", "host name", "name"),
@@ -58,9 +59,10 @@ def read_host_list(text: str, processes: int = 1) -> Hosts | Slots:
     elif FILE_NAME.fullmatch(text) and "://" not in text:
         raise ConfigError(f"--hosts: there is no file {text}. {EXAMPLE}")
     slots: Counter[str] = Counter()
+    parse_line = cache(_parse_line)  # a file may repeat a line for each slot
     for number, line in _list_lines(path, text) if is_file else enumerate(text.splitlines(), 1):
         try:
-            entries = _parse_line(line)
+            entries = parse_line(line)
             if is_file and len({_is_address(host) for host, _ in entries}) > 1:
                 raise ConfigError("a name and an address may be one host. Put one host on a line.")
             for destination, count in entries:
@@ -106,7 +108,7 @@ def _list_lines(path: str, text: str) -> list[tuple[int, str]]:
 def _parse_line(line: str) -> list[tuple[str, int]]:
     """Return a line's destinations with their slots, which are 0 where it gives none."""
     entries: list[tuple[str, dict[str, int]]] = []
-    for word in ENTRY.findall(re.sub(r"\s*=\s*", "=", line.partition("#")[0])):
+    for word in ENTRY.findall("=".join(map(str.strip, line.partition("#")[0].split("=")))):
         key, equals, value = word.lower().replace("-", "_").partition("=")
         if not equals:
             entries.append(_split_slots(word.strip("\"'")))

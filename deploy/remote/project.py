@@ -3,12 +3,12 @@
 import filecmp
 import os
 import sys
-import tomllib
 from collections.abc import Iterator
 from importlib.util import find_spec
 from pathlib import Path
 
 from offbeat.core.errors import ConfigError
+from offbeat.core.toml_files import load_toml
 from offbeat.deploy.remote.project_files import (
     ProjectFiles,
     count_bytes,
@@ -177,8 +177,8 @@ def _find_package_folder(name: str) -> Path | None:
 
 def _read_project_name(folder: Path) -> str:
     try:
-        table = tomllib.loads((folder / "pyproject.toml").read_text("utf-8-sig"))
-    except (OSError, ValueError):  # then nothing declares a package
+        table = load_toml(folder / "pyproject.toml")
+    except ConfigError:  # then nothing declares a package
         return ""
     return str(table.get("project", {}).get("name", "")).lower().replace("-", "_")
 

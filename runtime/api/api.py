@@ -17,6 +17,7 @@ from offbeat.core import input_rules
 from offbeat.core.atomic_files import PARTIAL, write_atomically
 from offbeat.core.deadline import JobOverran, limit_jobs
 from offbeat.core.errors import ConfigError, Diverged, StorageError, suggest_name
+from offbeat.core.limits import parse_json
 from offbeat.core.logs import log, log_event
 from offbeat.core.registry import to_plain
 from offbeat.runtime.api.callbacks import Callback, Callbacks
@@ -770,7 +771,7 @@ def _is_summarized(folder: Path, engine: Loop, reason: str) -> bool:
     if engine.position != engine.saved_at:
         return False
     try:
-        summary = json.loads((folder / "summary.json").read_text(encoding="utf-8"))
+        summary = parse_json((folder / "summary.json").read_bytes(), folder)
     except (OSError, ValueError):  # it was killed before the summary, or while writing it
         return False
     ended = summary.get("reason"), summary.get("step"), summary.get("gradients")

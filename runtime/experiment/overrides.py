@@ -1,12 +1,11 @@
 """Changes settings by dotted keys, as in ``--set fleet.workers=20``."""
 
-import tomllib
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 from offbeat.core.errors import ConfigError
 from offbeat.core.limits import MAX_NESTING, check_limit
-from offbeat.core.toml_files import TOO_DEEP
+from offbeat.core.toml_files import parse_toml
 from offbeat.workers.fleet.fleet import expand_file_spec
 
 
@@ -48,9 +47,9 @@ def apply_override(table: dict[str, Any], override: str) -> None:
     if not equals or not path.strip():
         raise ConfigError(f'cannot read "--set {override}"; write --set key.key=value')
     try:
-        value = tomllib.loads(f"value = {text}")["value"]
-    except RecursionError:
-        raise ConfigError(f"{path.strip()}: {TOO_DEEP}") from None
+        value = parse_toml(f"value = {text}", path.strip())["value"]
+    except ConfigError:
+        raise
     except ValueError:  # not TOML, or an integer with thousands of digits
         value = text.strip()
     set_key(table, path, value)

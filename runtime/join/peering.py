@@ -1,6 +1,5 @@
 """Connects a training loop to a gossip run as one node, whose peer runs on a background thread."""
 
-import json
 import math
 import threading
 from collections.abc import Sequence
@@ -8,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from offbeat.core.errors import ConfigError
+from offbeat.core.limits import parse_json
 from offbeat.core.tensors import is_finite
 from offbeat.runtime.compute.flat import JobExchange, adopt_loop_model
 from offbeat.runtime.compute.jobs import Job
@@ -128,7 +128,7 @@ class LoopSource(JobSource):
 def _describe_finished(experiment: Experiment, folder: Path) -> str:
     """Return a message if this node has already finished the run in ``folder``, else ""."""
     try:
-        summary = json.loads((folder / "summary.json").read_text(encoding="utf-8"))
+        summary = parse_json((folder / "summary.json").read_bytes(), folder)
     except OSError:
         return ""
     if summary["reason"] != "steps" or summary["round"] < (experiment.stop.steps or math.inf):

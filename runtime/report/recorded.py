@@ -1,6 +1,5 @@
 """Read run folders for reports. No task is built, and none of the user's code is executed."""
 
-import json
 import re
 from collections import Counter
 from collections.abc import Sequence
@@ -10,6 +9,7 @@ from pathlib import Path
 from offbeat.algorithms.gossip import ALGORITHMS
 from offbeat.core.errors import CodeForbidden, ConfigError, StorageError
 from offbeat.core.imports import forbid_code
+from offbeat.core.limits import parse_json
 from offbeat.core.names import shorten_labels
 from offbeat.core.registry import PYTHON_OBJECT_PREFIX, Spec, label_specs
 from offbeat.runtime.api.result_groups import describe_without_seed
@@ -172,7 +172,7 @@ def _read_run(folder: Path) -> RecordedRun | None:
         return None
     final = evaluations[-1]
     if (folder / "summary.json").exists():
-        final = json.loads((folder / "summary.json").read_text(encoding="utf-8"))
+        final = parse_json((folder / "summary.json").read_bytes(), folder)
     directions = settings["task"].get("better", {})
     splits = read_splits(settings)
     curve_names = metrics.select_curves(final, [*directions, *splits])
@@ -212,7 +212,7 @@ def read_task_summary(folder: Path) -> Table:
     """Return a run's task.json. Older runs, and those of a task without data, have none."""
     path = folder / TASK_SUMMARY
     try:
-        return dict(json.loads(path.read_bytes()))
+        return dict(parse_json(path.read_bytes(), path))
     except FileNotFoundError:
         return {}
     except (OSError, ValueError, TypeError) as error:
@@ -226,7 +226,7 @@ def read_evaluations(folder: Path) -> list[Row]:
         return drop_repeated_steps(rows)
     if not rows or not (folder / "summary.json").exists():
         return rows
-    final = json.loads((folder / "summary.json").read_text(encoding="utf-8"))
+    final = parse_json((folder / "summary.json").read_bytes(), folder)
     if final.get("gradients") in (None, rows[-1].get("gradients")):
         # It may use more samples than the row of the same step, so it takes precedence.
         return [*rows[:-1], rows[-1] | final]

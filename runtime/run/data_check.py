@@ -11,6 +11,7 @@ from typing import Any
 
 from offbeat.core.atomic_files import write_atomically
 from offbeat.core.errors import ConfigError, StorageError
+from offbeat.core.limits import parse_json
 from offbeat.workers.tasks import Task, TorchTask
 from offbeat.workers.tasks.contract import TEST, TRAIN, VALIDATION
 from offbeat.workers.tasks.locking import synchronized
@@ -87,7 +88,7 @@ def check_same_data(folder: Path, task: Task) -> None:
         return
     now = _describe_data(torch_task)
     try:
-        differences = _list_differences(json.loads(path.read_bytes()), now)
+        differences = _list_differences(parse_json(path.read_bytes(), path), now)
     except (OSError, ValueError, LookupError, TypeError, AttributeError) as error:
         raise StorageError(
             f"{path}: cannot be read ({type(error).__name__}: {error}). Restore it, or remove it "

@@ -19,6 +19,7 @@ from numpy.typing import NDArray
 
 from offbeat.core import system
 from offbeat.core.errors import StorageError
+from offbeat.core.limits import parse_json
 from offbeat.workers.fleet.availability import Absences
 from offbeat.workers.fleet.fleet import Fleet
 
@@ -466,7 +467,7 @@ def read_lines(path: Path) -> list[Any]:
     """Return the rows of a JSON-lines file; raises StorageError if it cannot be read."""
     try:
         with path.open(encoding="utf-8") as file:
-            return [json.loads(line) for line in file]
+            return [parse_json(line, path) for line in file]
     except (OSError, ValueError) as error:
         raise StorageError(f"{path}: cannot be read ({error})") from None
 
@@ -505,7 +506,7 @@ def read_trace_events(path: Path) -> Iterator[dict[str, Any]]:
     """Yield the rows of a trace.jsonl that are not arrivals."""
     for lines in _read_line_chunks(path):
         try:
-            yield from (json.loads(line) for line in lines if line.startswith(b"{"))
+            yield from (parse_json(line, path) for line in lines if line.startswith(b"{"))
         except ValueError as error:
             raise StorageError(f"{path}: cannot be read ({error})") from None
 

@@ -1,7 +1,6 @@
 """Runs the cells of a script's study, each as one ``offbeat launch --fleet``."""
 
 import getpass
-import json
 import os
 import re
 import shutil
@@ -16,6 +15,7 @@ from pathlib import Path
 
 from offbeat.core import system
 from offbeat.core.errors import OffbeatError
+from offbeat.core.limits import parse_json
 from offbeat.core.registry import Reads
 from offbeat.runtime.distributed.variables import STOP_AFTER_S
 from offbeat.runtime.emulation.fleets import needs_emulation, parse_fleet
@@ -250,7 +250,7 @@ def _read_results(folder: Path) -> Line:
         why = "the script has ended without a step, as after loading a finished run's checkpoint"
         return {"error": f"{why} (see {folder / OUTPUT})"}
     settings = read_toml(folder / "experiment.toml")
-    final = json.loads((folder / "summary.json").read_text(encoding="utf-8"))
+    final = parse_json((folder / "summary.json").read_bytes(), folder)
     rows = drop_repeated_steps(read_rows(folder / "metrics.jsonl"))
     common = {"reason": final["reason"], "histogram": [1], "topology": None, "splits": {}}
     common["first_step"] = final.get("first_step", 0)

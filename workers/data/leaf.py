@@ -53,7 +53,7 @@ def read_leaf(paths: Sequence[Path]) -> tuple[NDArray, NDArray, NDArray]:
                 x += [np.array(data.x)] if count else []
                 y += data.y
                 users += [user] * len(data.y)
-        except ValueError as error:  # msgspec's errors derive from it
+        except (ValueError, RecursionError) as error:  # msgspec's errors are ValueErrors
             raise ConfigError(f"{path}: not one of LEAF's files ({error})") from None
     try:
         samples = np.concatenate(x)

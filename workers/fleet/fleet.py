@@ -1,7 +1,6 @@
 """The ``Fleet`` settings, and the timing of jobs and messages that follows from them."""
 
 import re
-import tomllib
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from functools import cache
@@ -27,6 +26,7 @@ from offbeat.core.registry import (
     settings,
     to_plain,
 )
+from offbeat.core.toml_files import parse_toml
 from offbeat.workers.fleet.availability import AVAILABILITY, Absences, Availability, Paused
 from offbeat.workers.fleet.costs import GivenCosts
 from offbeat.workers.fleet.fleet_file import FILE_KEY, LINK_SETTINGS, expand_file
@@ -291,7 +291,7 @@ class Fleet:
     @staticmethod
     def parse_options(text: str) -> dict[str, Any]:
         """Return the arguments in a fleet's short text, without reading the files they name."""
-        first, *rest = outside(r"\s+(?=[a-z_]+=)", text)
+        first, *rest = outside(r"(?<!\s)\s++(?=[a-z_]+=)", text)
         options = _parse_start(first, text)
         for pair in rest:
             key, _, value = pair.partition("=")
@@ -341,19 +341,22 @@ def _parse_value(key: str, value: str) -> object:
     if key in INLINE_EXAMPLES and (key != "links" or value.startswith(("{", "["))):
         return _parse_inline_toml(key, value)
     if key == "attackers":
+        if not re.fullmatch(r"[\[(]?(?:[\s,;+]|\d{1,18}\b)*+[\])]?", value):
+            raise ConfigError(f"fleet: cannot read attackers={value[:40]}. List them, as in 3,7.")
         return [int(one) for one in re.findall(r"\d+", value)]
     if key in ("workers", "machines") and re.fullmatch(r"[0-9]{1,18}", value):
         return int(value)
-    return float(value) if re.fullmatch(r"(\d+\.?\d*|\.\d+)([eE][+-]?\d+)?", value) else value
+    return float(value) if re.fullmatch(r"(\d+(\.\d*)?|\.\d+)([eE][+-]?\d+)?", value) else value
 
 
 def _parse_inline_toml(key: str, value: str) -> object:
     """Return a table or a list of tables that is written as in a file. Units need no quotes."""
     example = INLINE_EXAMPLES[key]
     error = ConfigError(f"fleet: cannot read {key}={value}. Write it as in {key}={example}.")
-    check_nesting(f"fleet.{key}", value)
     try:
-        parsed, *others = tomllib.loads(f"value = {quote_quantities(value)}").values()
+        parsed, *others = parse_toml(f"value = {quote_quantities(value)}", f"fleet.{key}").values()
+    except ConfigError:
+        raise
     except ValueError:
         raise error from None
     tables = parsed if key == "outages" else [parsed]
@@ -393,6 +396,8 @@ def build_fleet(table: Mapping[str, Any]) -> Fleet:
         if isinstance(outages := options.get("outages"), list):
             options["outages"] = [Outage(**o) if isinstance(o, dict) else o for o in outages]
         machines = options.pop("machines", None)
+        if isinstance(machines, int):
+            check_limit("fleet.machines", machines, MAX_MACHINES, "machines")
         fleet = Fleet(**options)
         return fleet if machines is None else _place_on_machines(fleet, machines)
     except ConfigError as error:
@@ -408,7 +413,6 @@ def _place_on_machines(fleet: Fleet, machines: object) -> Fleet:
             f"fleet.machines: {fleet.workers} workers cannot be divided equally among {machines!r} "
             "machines. Use a divisor, or describe unequal machines as the regions of links."
         )
-    check_limit("fleet.machines", machines, MAX_MACHINES, "machines")
     if fleet.links is not None:
         raise ConfigError(
             "fleet.machines cannot be combined with fleet.links. Set regions inside links instead."
@@ -426,10 +430,10 @@ def outside(sign: str, text: str) -> list[str]:
     ['a(1+(2+3)) ', ' b']
     """
     parts = []
-    last = 0
-    for match in re.finditer(sign, text):
-        before = QUOTED.sub("", text[: match.start()])
-        if all(before.count(one) == before.count(other) for one, other in ("()", "[]", "{}")):
+    last = depth = 0
+    for match in re.finditer(rf"{QUOTED.pattern}|[()\[\]{{}}]|(?P<sign>{sign})", text):
+        depth += (match[0] in "([{") - (match[0] in ")]}")
+        if match["sign"] and not depth:
             parts.append(text[last : match.start()])
             last = match.end()
     return [*parts, text[last:]]

@@ -13,7 +13,7 @@ Jobs without a known start and end are skipped, and so are those that Slurm or S
 completed. Times are seconds, ``1-02:03:04`` or ISO 8601, in one notation per file.
 """
 
-import json
+import math
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from datetime import UTC, datetime
@@ -26,7 +26,7 @@ from offbeat.core.errors import CodeForbidden, ConfigError
 from offbeat.core.host_ranges import count_hosts, expand_hosts
 from offbeat.core.imports import forbid_code
 from offbeat.core.input_rules import is_legacy, refuses_ambiguity
-from offbeat.core.limits import check_limit
+from offbeat.core.limits import check_limit, parse_json
 from offbeat.core.logs import log
 from offbeat.core.names import list_names, match_names, warn_of_similar_names
 from offbeat.core.tables import (
@@ -284,6 +284,7 @@ def _parse_slurm(path: Path, text: str) -> Table:
     if "state" not in names and not is_legacy():
         _warn_of_missing_state(path)
     completed = []
+    count = 0
     for line, cells in zip(jobs.lines, jobs.rows, strict=True):
         job = dict(zip(names, cells, strict=True))
         dates = [job["start"], job["end"]]
@@ -291,9 +292,10 @@ def _parse_slurm(path: Path, text: str) -> Table:
         has_failed = job.get("state", "COMPLETED").upper() != "COMPLETED" and not is_legacy()
         if has_run and not has_failed and "." not in job["jobid"]:
             patterns = re.findall(r"(?:\[[^\[\]]*\]|[^,])+", job["nodelist"])
+            nodes = sum(count_hosts(pattern, MAX_NODES) for pattern in patterns)
+            check_limit(f"{path} line {line}", nodes, MAX_NODES, "nodes")
+            check_limit(str(path), count := count + nodes, MAX_JOBS, "jobs")
             completed += [(line, pattern, dates) for pattern in patterns]
-    count = sum(count_hosts(pattern, MAX_NODES) for _, pattern, _ in completed)
-    check_limit(str(path), count, MAX_JOBS, "jobs")
     table = Table(str(path), "|", [], [], header=["worker", "start", "end"])
     for line, pattern, dates in completed:
         for node in expand_hosts(pattern):
@@ -353,7 +355,7 @@ def _read_run_jobs(path: Path, text: str) -> Iterator[TracedJob]:
     steps = local_steps(path.parent)
     for number, line in enumerate(text.splitlines(), start=1):
         try:
-            row = json.loads(line)
+            row = parse_json(line, path)
             if isinstance(row, list) and not isinstance(row[0], str):
                 worker, rest = divmod(row[1], 1)  # peers write 1.0
                 if rest:
@@ -371,7 +373,7 @@ def _read_json_jobs(path: Path, text: str) -> list[TracedJob]:
         f"call prof.step()), an offbeat export or a range query of {RATE}"
     )
     try:
-        content = json.loads(text)
+        content = parse_json(text, path)
         if "data" in content:
             found = [*_read_rates(path, content["data"])]
         else:
@@ -406,8 +408,8 @@ def _read_spans(path: Path, events: list[dict[str, Any]]) -> Iterator[TracedJob]
 
 def _read_rates(path: Path, data: dict[str, Any]) -> Iterator[TracedJob]:
     """Fill the time between two samples with back-to-back jobs at the sampled rate."""
-    count = 0
     instances: dict[str, str | None] = {}
+    intervals = []
     for series in data["result"]:
         if (metric := series["metric"])["__name__"] != RATE:
             continue
@@ -416,17 +418,19 @@ def _read_rates(path: Path, data: dict[str, Any]) -> Iterator[TracedJob]:
         if instances.setdefault(worker, instance) != instance:
             raise ConfigError(f'{path}: worker "{worker}" is in several instances; query only one')
         samples = [(float(at), float(rate)) for at, rate in series["values"]]
-        now_s = samples[0][0]
-        for (_, rate), (until_s, _) in pairwise(samples):
+        intervals.append((worker, list(pairwise(samples))))
+    jobs = (rate * abs(end - start) for _, some in intervals for (start, rate), (end, _) in some)
+    if sum(count for count in jobs if count > 0) > MAX_JOBS:
+        raise ConfigError(f"{path}: more than {MAX_JOBS:,} jobs; ask for a shorter range")
+    for worker, some in intervals:
+        now_s = -math.inf
+        for (start_s, rate), (until_s, _) in some:
+            now_s = max(now_s, start_s)
             while rate > 0 and now_s < until_s:
+                if now_s + 1 / rate == now_s:
+                    raise ConfigError(f"{path}: {rate:g} jobs per second are too many")
                 yield TracedJob(str(path), worker, now_s, 1 / rate)
-                now_s = now_s + 1 / rate
-                count = count + 1
-                if count > MAX_JOBS:
-                    raise ConfigError(
-                        f"{path}: more than {MAX_JOBS:,} jobs; ask for a shorter range"
-                    )
-            now_s = max(now_s, until_s)
+                now_s += 1 / rate
 
 
 # -- Runs ------------------------------------------------------------------------------------------
@@ -458,7 +462,7 @@ def local_steps(folder: Path) -> int:
 def _measure_local_steps(folder: Path) -> int:
     """Return the gradients per job in the summary of a run whose work is a user's Python file."""
     try:
-        summary = json.loads(read_text(folder / "summary.json"))
+        summary = parse_json(read_text(folder / "summary.json"), folder)
         steps, rest = divmod(int(summary["gradients"]), sum(summary["histogram"]))
     except (ValueError, LookupError, TypeError, ZeroDivisionError):
         steps = rest = 0

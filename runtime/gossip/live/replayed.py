@@ -22,6 +22,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.core.errors import ConfigError, PeerError, StorageError
+from offbeat.core.limits import parse_json
 from offbeat.core.tensors import to_numpy
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.formats.corrections import REVISION
@@ -93,7 +94,7 @@ def read_peer_inputs(folders: Sequence[Path], n: int) -> tuple[dict[int, deque[I
         state = checkpoint.read(folder / "checkpoint")[0]
         check_trace(folder, state)
         by_node = read_inputs(folder / "trace.jsonl", state["records"]["lengths"]["trace.jsonl"])
-        summary = json.loads((folder / "summary.json").read_text(encoding="utf-8"))
+        summary = parse_json((folder / "summary.json").read_bytes(), folder)
         (recorded,) = by_node.values()
         starts = [entry for entry in recorded if entry[0] in ("start", "restore")]
         # A start is recorded as ["start", incarnation, joining, limit].

@@ -70,9 +70,9 @@ def test_oversize_experiments_are_refused(table, message):
     ("text", "message"),
     [
         ("task = " + "[" * 3000 + "]" * 3000, "e.toml: its lists and tables exceed"),
-        ("a." * 100 + "b = 1", "a: 33 levels of nesting"),
+        ("a." * 100 + "b = 1", "limit of 32 levels of nesting"),
         ('task = "logistic:wide.svm"\nalgorithm = "pure"', "wide.svm: a model and a gradient"),
-        ('task = "quadratic"\nalgorithm = "pure"\nfleet = "trace:t.txt"', "the node list"),
+        ('task = "quadratic"\nalgorithm = "pure"\nfleet = "trace:t.txt"', "at most 200000 hosts"),
     ],
     ids=["brackets", "dots", "features", "nodes"],
 )
