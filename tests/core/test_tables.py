@@ -1,6 +1,5 @@
 """Tables as people and programs save them are read rightly, or refused with the cause."""
 
-import tomllib
 from pathlib import Path
 
 import networkx as nx
@@ -12,6 +11,7 @@ import offbeat
 from offbeat import ConfigError
 from offbeat.core.text_files import read_text
 from offbeat.deploy.remote.host_lists import read_host_list
+from offbeat.runtime.cli.commands import app
 from offbeat.topologies import TOPOLOGIES
 from offbeat.workers.data import load
 from offbeat.workers.fleet.traces import recorded_times
@@ -175,16 +175,23 @@ def test_a_list_of_arcs_is_never_read_as_undirected():
         read_graph("\n".join(nx.generate_gml(ARCS)), directed=False)
 
 
-def test_a_run_of_format_2_keeps_the_graph_that_it_was_made_with():
-    graph = f"file('{save(ARC_LINES)}', directed=false)"
-    expected = offbeat.run("quadratic(3)", "dsgd", 8, graph, stop={"steps": 6})
-    offbeat.run("quadratic(3)", "dsgd", 8, graph, stop={"steps": 3}, folder="run")
+def test_a_run_of_format_2_continues_with_the_graph_and_times_that_it_was_made_with():
+    Path("arcs.txt").write_text(ARC_LINES)
+    rows = "".join(f"{worker},46085,{46086 + worker}\n" for worker in range(8))
+    trace = save(f"worker,start,end\n{rows}")
+    Path("e.toml").write_text(
+        "input_rules = 2\ntask = 'quadratic(3)'\nalgorithm = 'dsgd'\nstop.steps = 3\n"
+        f"topology = 'file:arcs.txt'\nfleet = 'trace:{trace}'\n"
+    )
+    app(["run", "e.toml", "--out", "run"], standalone_mode=False)
     stored = Path("run/experiment.toml")
-    assert tomllib.loads(stored.read_text())["topology"]["directed"] is False
     text = stored.read_text().replace("format = 3", "format = 2")
-    stored.write_text(text.replace("directed = false\n", ""))
-    reopened = offbeat.runtime.api.api.load_experiment(Path("run"))
-    assert (reopened.topology.matrix() != expected.experiment.topology.matrix()).nnz == 0
+    stored.write_text(text.replace("input_rules = 2\n", ""))
+    resumed = offbeat.resume("run", overrides=["stop.steps=6"])
+    graph = nx.Graph(ARCS)
+    expected = offbeat.run("quadratic(3)", "dsgd", "8 1..8", graph, stop={"steps": 6})
+    np.testing.assert_allclose(resumed.x, expected.x)
+    assert resumed.final["time_s"] == 6 * 8
 
 
 @pytest.mark.parametrize(

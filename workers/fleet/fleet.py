@@ -54,8 +54,10 @@ INLINE_EXAMPLES = {
 }
 
 
-class _LegacySpeeds(str):
-    """The speeds of a run that was stored under the first input rules; a trace is read later."""
+class _StoredSpeeds(str):
+    """The speeds of a run that was stored under earlier input rules; a trace is read later."""
+
+    rules: int
 
 
 @settings
@@ -142,8 +144,10 @@ class Fleet:
 
     def __post_init__(self) -> None:
         """Parse every setting once, so that mistakes are reported now."""
-        if input_rules.is_legacy() and isinstance(self.speeds, str):
-            object.__setattr__(self, "speeds", _LegacySpeeds(self.speeds))
+        if input_rules.get_version() < input_rules.CURRENT and isinstance(self.speeds, str):
+            speeds = _StoredSpeeds(self.speeds)
+            speeds.rules = input_rules.get_version()
+            object.__setattr__(self, "speeds", speeds)
         check_limit("fleet.workers", self.workers, MAX_WORKERS, "workers")
         check_memory("fleet.workers", f"{self.workers:,} workers", self.workers * WORKER_BYTES)
         check_nesting("fleet", {"speeds": self.speeds, "availability": self.availability})
@@ -191,8 +195,8 @@ class Fleet:
                 f"speeds: {self.speeds!r} is not a compute-time model; pass a number, a list or "
                 'a spec string such as "lognormal(1.0)"'
             )
-        if isinstance(self.speeds, _LegacySpeeds):
-            with input_rules.use(input_rules.LEGACY):
+        if isinstance(self.speeds, _StoredSpeeds):
+            with input_rules.use(self.speeds.rules):
                 return parse(self.speeds)
         return parse(self.speeds)
 
