@@ -164,6 +164,9 @@ def _patch_torch() -> None:
 def _create_wrapper(
     create: Any, wrapper: DistributedDataParallel, *given: Any, **named: Any
 ) -> None:
+    # A script that is told to use the CPU often passes that as its GPU, which DDP rejects.
+    if [*map(str, named.get("device_ids") or ())] == ["cpu"]:
+        named |= {"device_ids": None, "output_device": None}
     with unobserved():
         create(wrapper, *given, **named)
         _scripts[0].takeover.add_wrapper(wrapper)

@@ -152,7 +152,10 @@ def train(out, habits):
     else:
         inner = torch.compile(model, backend="aot_eager") if "compile_inside" in habits else model
         wrapper = DistributedDataParallel(
-            inner, find_unused_parameters="unused" in habits, static_graph="static" in habits
+            inner,
+            device_ids=[torch.device("cpu")] if "cpu_id" in habits else None,
+            find_unused_parameters="unused" in habits,
+            static_graph="static" in habits,
         )
         assert type(wrapper) is DistributedDataParallel
         assert wrapper.module is inner

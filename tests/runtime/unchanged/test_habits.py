@@ -49,6 +49,12 @@ def test_the_all_reduce_ends_where_torchrun_does(tmp_path, run_ddp, launcher, ha
     assert "allreduce has taken over the gradients" in run.output
 
 
+@pytest.mark.wide
+def test_the_cpu_may_be_given_as_the_device_id(tmp_path, run_ddp):
+    run = run_torchrun(tmp_path, "sgd cpu_id", method="allreduce")
+    assert_same_weights(run.ranks, run_ddp("sgd").ranks)
+
+
 @pytest.mark.each(6)
 @pytest.mark.parametrize("fleet", ["2 50ms latency_s=1ms", "2"])
 @pytest.mark.parametrize("habits", [HABITS[0], "fsdp", "hook", "unused static", "zero"])
