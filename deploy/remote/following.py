@@ -14,6 +14,7 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from types import FrameType
+from typing import NamedTuple
 
 from offbeat.core.errors import OffbeatError, StorageError
 from offbeat.core.logs import log
@@ -37,6 +38,7 @@ from offbeat.runtime.launch.fleet.folder import LOGS, SUMMARY
 from offbeat.runtime.launch.fleet.plan import FILES
 from offbeat.runtime.launch.fleet.records import METRICS
 from offbeat.runtime.launch.supervisor import INTERRUPTED, MAX_RESTARTS
+from offbeat.runtime.run.loop_evaluations import EVALUATIONS
 from offbeat.runtime.run.loop_folder import read_machines
 from offbeat.runtime.run.records import read_lines
 
@@ -58,6 +60,24 @@ def show_line(text: str) -> None:
     """Print a message of the command itself."""
     sys.stderr.write(f"offbeat: {text}\n")
     sys.stderr.flush()
+
+
+class Coverage(NamedTuple):
+    """How much of a run a node's records show. A greater one is better."""
+
+    has_succeeded: bool
+    has_evaluations: bool  # only rank 0 reads an unchanged script's metrics
+    step: int
+    rows: int
+
+
+def measure_coverage(records: Path, has_succeeded: bool) -> Coverage:
+    """Return the coverage of the folder with a node's ``records``."""
+    rows, evaluations = (
+        read_lines(records / name) if (records / name).exists() else []
+        for name in (METRICS, EVALUATIONS)
+    )
+    return Coverage(has_succeeded, bool(evaluations), rows[-1]["step"] if rows else 0, len(rows))
 
 
 class RunFollower:
@@ -303,14 +323,12 @@ class RunFollower:
 
     def _publish_records(self, nodes: list[str]) -> None:
         """Make the records of the node that has seen most those of the run."""
-
-        def measure_coverage(node: str) -> tuple[bool, float, int]:
-            path = self._get_records(node) / METRICS
-            rows = read_lines(path) if path.exists() else []
-            return self._states[node] == SUCCEEDED, rows[-1]["step"] if rows else 0, len(rows)
-
-        best = max(nodes, key=measure_coverage, default="")
-        if not best or not (step := measure_coverage(best)[1]):
+        coverage = {
+            node: measure_coverage(self._get_records(node), self._states[node] == SUCCEEDED)
+            for node in nodes
+        }
+        best = max(nodes, key=coverage.__getitem__, default="")
+        if not best or not (step := coverage[best].step):
             return
         (self._out / SUMMARY).unlink(missing_ok=True)
         shutil.copytree(self._get_records(best), self._out, dirs_exist_ok=True)
