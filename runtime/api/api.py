@@ -491,6 +491,8 @@ def compare_replay(folder: Path, objects: Objects) -> ReplayComparison:
         return ReplayComparison(result, None)
     experiment = result.experiment
     correction = correction or explain_replay(folder, experiment.task)  # now the task is built
+    if "epsilon" in result.final:
+        correction = "Its privacy noise was never stored. Pass seeded=true to be able to repeat it."
     cause = correction or describe_likely_cause(folder, experiment)
     is_expected = correction is not None or uses_process_group(experiment.engine)
     return ReplayComparison(result, f"{difference} {cause}", is_expected)

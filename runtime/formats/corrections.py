@@ -176,6 +176,11 @@ def _steps_unused_parameters(settings: Settings) -> bool:
     return bool(settings.get("weight_decay")) or _get_option(settings, "work", "name") != "gradient"
 
 
+def _adds_privacy_noise(settings: Settings) -> bool:
+    has_noise = re.search(r"noise'?\s*[=:]\s*0*\.?0*[1-9]", str(settings.get("work")))
+    return bool(has_noise) and _uses("clip-noise", "clip21-sgd2m")(settings)
+
+
 def _clips_quantised_mean(settings: Settings) -> bool:
     norms = (
         _get_option(settings, "algorithm", "max_grad_norm"),
@@ -303,6 +308,12 @@ CORRECTIONS = (
         "motef-auto and shuffled-auto now measure the length of the optimiser's steps",
         _measures_steps,
         spares_stored_runs=True,
+    ),
+    Correction(
+        10,
+        "the privacy noise now comes from the system's entropy. The earlier noise follows from the "
+        "seed, so the epsilon of those steps is no guarantee",
+        _adds_privacy_noise,
     ),
 )
 

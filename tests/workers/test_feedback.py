@@ -2,6 +2,7 @@
 
 import numpy as np
 import pytest
+import scipy.stats
 from canonical import L, canonical
 
 import offbeat
@@ -12,6 +13,7 @@ from offbeat.algorithms.privacy import noise_for
 from offbeat.algorithms.scaling import NoiseSetting, stationary
 from offbeat.core.randomness import rng
 from offbeat.workers.feedback import FEEDBACK
+from offbeat.workers.feedback.clip21 import draw_secret_normal
 from offbeat.workers.feedback.econtrol import EControl
 from offbeat.workers.feedback.shift import Shift
 from offbeat.workers.tasks import Quadratic, quadratic, saddle
@@ -436,13 +438,34 @@ def test_privacy_noise_stays_out_of_the_workers_estimate():
     """The server's estimate drifts from the workers' by b s sqrt(T / n) per coordinate."""
 
     def difference(noise):
-        feedback = f"clip21-sgd2m(clip=1e6, beta=0.1, b=0.1, noise={noise})"
+        feedback = f"clip21-sgd2m(clip=1e6, beta=0.1, b=0.1, noise={noise}, seeded=true)"
         task = quadratic(400, workers=20, seed=1)
         *_, (_, kept) = iterate_rounds(task, compressed("identity", feedback=feedback), 0.0, 100)
         return np.mean((kept["sent"] - kept["own"]).mean(axis=0) ** 2) ** 0.5
 
     assert difference(0.0) == 0
     assert difference(2.0) == pytest.approx(0.1 * 2.0 * (100 / 20) ** 0.5, rel=0.1)
+
+
+@pytest.mark.parametrize("name", ["clip-noise", "clip21-sgd2m"])
+def test_only_seeded_noise_repeats_and_it_reports_no_epsilon(name, tmp_path):
+    def run(option, **options):
+        work = compressed("identity", feedback=f"{name}(noise=1.0{option})")
+        return offbeat.run(canonical(), "local-sgd", 8, work=work, stop={"steps": 2}, **options)
+
+    secret = run("", folder=tmp_path)
+    assert "epsilon" in secret.final
+    assert not np.isin(secret.x, run("").x).any()
+    assert "noise was never stored" in offbeat.replay(tmp_path).notes[-1]
+    seeded = run(", seeded=true")
+    assert "epsilon" not in seeded.final
+    np.testing.assert_array_equal(seeded.x, run(", seeded=true").x)
+
+
+def test_secret_noise_is_standard_normal():
+    noise = draw_secret_normal(2, 100_000)
+    assert scipy.stats.kstest(noise.ravel(), "norm").pvalue > 1e-9
+    assert abs(np.corrcoef(noise)[0, 1]) < 0.02  # six standard deviations
 
 
 def test_spent_privacy_is_reported_as_epsilon():

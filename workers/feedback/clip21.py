@@ -4,9 +4,15 @@ Islamov, Horvath, Lucchi, Richtarik, Gorbunov, Double Momentum and Error Feedbac
 Fast Rates and Differential Privacy, 2025 (arXiv:2502.11682). Plain Clip21 is ``ef21`` with the
 compressor clip(t). ``clip-noise`` is what DP-SGD sends (Abadi et al., CCS 2016, arXiv:1607.00133).
 
-The noise is derived from the run's seed, so anyone who knows the seed can remove it. Use it to
-measure what privacy costs; it does not protect real data.
+The noise comes from the operating system's entropy, so no seed or stored value reproduces it. The
+reported epsilon covers a worker's messages, and so the model. It does not cover the recorded losses
+or the workers' private state in a checkpoint.
 """
+
+import os
+
+import numpy as np
+from numpy.typing import NDArray
 
 from offbeat.algorithms.compression import Compressor
 from offbeat.algorithms.compression.clip import clipped
@@ -14,22 +20,36 @@ from offbeat.algorithms.privacy import spent
 from offbeat.core.array_types import Array
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import NonNegative, Positive, Share
+from offbeat.core.tensors import dtype_of
 from offbeat.workers.feedback.contract import FEEDBACK, Feedback, Jobs, Rows, beside
 
 __all__ = ["DoubleMomentumClip", "NoisyClip", "clip21_sgd2m", "clip_noise"]
 
 
+def draw_secret_normal(rows: int, d: int) -> NDArray:
+    """Return standard normal noise ``[rows, d]`` that no generator's state predicts."""
+    from scipy.special import ndtri  # slow to import
+
+    bits = np.frombuffer(os.urandom(8 * rows * d), np.uint64).reshape(rows, d)
+    noise: NDArray = ndtri(((bits >> np.uint64(12)) + 0.5) * 2.0**-52)
+    return noise
+
+
 class NoisyClip(Feedback):
     """Sends the clipped update plus Gaussian noise: v = clip_t(u) + s N(0, I)."""
 
-    def __init__(self, clip: float, noise: float, delta: float) -> None:
+    is_seeded = False
+
+    def __init__(self, clip: float, noise: float, delta: float, seeded: bool = False) -> None:
         self.clip = clip
         self.noise = noise
         self.delta = delta
+        if seeded:  # stored runs have a digest of the other attributes
+            self.is_seeded = True
 
     def facts(self, messages: int) -> dict[str, float]:
-        """Return the privacy budget ``epsilon`` spent so far, if there is noise."""
-        if not self.noise:
+        """Return the privacy budget ``epsilon`` spent so far, if there is secret noise."""
+        if not self.noise or self.is_seeded:
             return {}
         return {"epsilon": spent(messages, self.clip, self.noise, self.delta)}
 
@@ -46,7 +66,13 @@ class NoisyClip(Feedback):
 
     def noised(self, w: Array, jobs: Jobs) -> Array:
         """Return ``w`` plus the privacy noise."""
-        return w + self.noise * beside(jobs.normal("privacy"), w) if self.noise else w
+        if not self.noise:
+            return w
+        if self.is_seeded:
+            normal = jobs.normal("privacy")
+        else:
+            normal = draw_secret_normal(len(w), jobs.d).astype(dtype_of(jobs.x))
+        return w + self.noise * beside(normal, w)
 
 
 class DoubleMomentumClip(NoisyClip):
@@ -60,8 +86,10 @@ class DoubleMomentumClip(NoisyClip):
     tracks = True
     names = "momentum", "own"
 
-    def __init__(self, clip: float, beta: float, b: float, noise: float, delta: float) -> None:
-        super().__init__(clip, noise, delta)
+    def __init__(
+        self, clip: float, beta: float, b: float, noise: float, delta: float, seeded: bool = False
+    ) -> None:
+        super().__init__(clip, noise, delta, seeded)
         self.beta = beta
         self.b = b
 
@@ -80,15 +108,19 @@ class DoubleMomentumClip(NoisyClip):
 
 
 @FEEDBACK.register("clip-noise")
-def clip_noise(clip: Positive = 1.0, *, noise: NonNegative = 0.0, delta: Share = 1e-5) -> NoisyClip:
+def clip_noise(
+    clip: Positive = 1.0, *, noise: NonNegative = 0.0, delta: Share = 1e-5, seeded: bool = False
+) -> NoisyClip:
     """Clip each update and add Gaussian noise, as in DP-SGD.
 
     Args:
         clip: Norm to which an update is clipped.
         noise: Standard deviation of the noise in each coordinate.
         delta: The delta for which the metric ``epsilon`` is reported.
+        seeded: Derive the noise from the run's seed, so that a study can be repeated. Anyone can
+            then remove it, so no ``epsilon`` is reported.
     """
-    return NoisyClip(clip, noise, delta)
+    return NoisyClip(clip, noise, delta, seeded)
 
 
 @FEEDBACK.register("clip21-sgd2m")
@@ -99,6 +131,7 @@ def clip21_sgd2m(
     b: Share = 0.1,
     noise: NonNegative = 0.0,
     delta: Share = 1e-5,
+    seeded: bool = False,
 ) -> DoubleMomentumClip:
     """Clip21-SGD2M: send clipped, noisy differences of a momentum.
 
@@ -109,5 +142,6 @@ def clip21_sgd2m(
         noise: Standard deviation s of the noise. ``offbeat.algorithms.privacy.noise_for``
             computes it for a given epsilon.
         delta: The delta for which the metric ``epsilon`` is reported.
+        seeded: Derive the noise from the run's seed, and report no ``epsilon``.
     """
-    return DoubleMomentumClip(clip, beta, b, noise, delta)
+    return DoubleMomentumClip(clip, beta, b, noise, delta, seeded)

@@ -104,8 +104,8 @@ WRAPPERS = [
 OTHER_WORKS = [
     "mast",
     "low-rank",
-    "compressed(identity, feedback=clip-noise(noise=0.1))",
-    "compressed(identity, feedback=clip21-sgd2m(noise=0.1))",
+    "compressed(identity, feedback=clip-noise(noise=0.1, seeded=true))",
+    "compressed(identity, feedback=clip21-sgd2m(noise=0.1, seeded=true))",
     "compressed(topk(0.2), feedback=econtrol)",
     "compressed(topk(0.2), feedback=ef21-sgd2m)",
     "compressed(natural, feedback=gdci)",
