@@ -148,7 +148,7 @@ def run(
     out: Annotated[Path | None, option(OUT)] = None,
     overwrite: Annotated[bool, option("Replace an existing run in --out.", "--overwrite")] = False,
     metrics: Metrics = "",
-    fail_on_divergence: FailOnDivergence = False,
+    fail_on_divergence: FailOnDivergence = True,
     fleet: Annotated[str | None, option(FLEET)] = None,
 ) -> None:
     """Run an experiment from a file or from options, and plot its results."""
@@ -215,7 +215,7 @@ def resume(
         bool, typer.Option("--changed", help="Resume although settings, files or data changed.")
     ] = False,
     metrics: Metrics = "",
-    fail_on_divergence: FailOnDivergence = False,
+    fail_on_divergence: FailOnDivergence = True,
 ) -> None:
     """Continue a stopped run from its last checkpoint."""
     parts = list_compared_runs(folder)

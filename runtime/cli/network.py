@@ -125,7 +125,7 @@ def serve(
         str | None, typer.Option(help="Where the server evaluates a torch task: cuda:0, ...")
     ] = None,
     job_timeout_s: JobTimeout = None,
-    fail_on_divergence: FailOnDivergence = False,
+    fail_on_divergence: FailOnDivergence = True,
 ) -> None:
     """Start or resume a parameter server that workers join."""
     options = {
@@ -224,7 +224,7 @@ def peer(
         float | None,
         typer.Option(help="Seconds that an all-reduce waits for a missing peer (default: 1800)."),
     ] = None,
-    fail_on_divergence: FailOnDivergence = False,
+    fail_on_divergence: FailOnDivergence = True,
 ) -> None:
     """Run one node of a gossip run. After a restart it rejoins the run."""
     from offbeat.runtime.engines.zmq.peer import PeerProcess

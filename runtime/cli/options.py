@@ -24,7 +24,7 @@ JobTimeout = Annotated[
     float | None, typer.Option(help="Replace a process whose job takes longer than these seconds.")
 ]
 FailOnDivergence = Annotated[
-    bool, typer.Option("--fail-on-divergence", help="Exit with 7 if the loss has risen far.")
+    bool, typer.Option(help="Exit with 7 if the loss ends far above its start.")
 ]
 Metrics = Annotated[str, typer.Option(help="Serve Prometheus metrics at this port, or host:port.")]
 Address = Annotated[str, typer.Argument(help="The server: tcp://host:5555, or its mailbox.")]

@@ -143,7 +143,7 @@ def run_and_report(
     experiment: Experiment | None = None,
     metrics: str = "",
     role: str = "run",
-    fail_on_divergence: bool = False,
+    fail_on_divergence: bool = True,
     **options: Any,
 ) -> None:
     """Start or resume runs, then print their table and draw their picture.
@@ -170,7 +170,7 @@ def run_and_report(
         _print_results(results, folder)
     if fail_on_divergence:
         rising = [label for label, result in results.items() if result.diverging]
-        diverged += [f"{label}: {DIVERGING}, since its loss has risen far" for label in rising]
+        diverged += [f"{label}: {DIVERGING}. Lower the learning rate." for label in rising]
     if diverged:
         raise Diverged("\n".join(diverged))
 

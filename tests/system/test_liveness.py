@@ -139,7 +139,7 @@ def test_slow_steps_of_a_method_close_no_link(tmp_path, monkeypatch):
 
 @pytest.mark.cover
 @pytest.mark.parametrize("kind", ["gossip", "server"])
-@pytest.mark.parametrize(("flags", "code"), [((), 0), (("--fail-on-divergence",), 7)])
+@pytest.mark.parametrize(("flags", "code"), [((), 7), (("--no-fail-on-divergence",), 0)])
 def test_separate_processes_report_divergence(kind, flags, code, tmp_path):
     algorithm = "dsgd(lr=2.0)" if kind == "gossip" else "minibatch(lr=2.0)"
     settings = {"algorithm": algorithm, "stop": {"steps": 30}, "evaluate": {"steps": 1000}}

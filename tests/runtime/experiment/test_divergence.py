@@ -2,8 +2,10 @@
 
 import json
 import math
+import sys
 
 import pytest
+from forks import run_forked
 
 import offbeat
 from offbeat.runtime.cli import runs
@@ -56,6 +58,14 @@ def test_result_table_and_report_mark_the_diverging_run_only(tmp_path, capsys):
 
 
 @pytest.mark.wide
+@pytest.mark.parametrize(("flags", "code"), [([], 7), (["--no-fail-on-divergence"], 0)])
+def test_the_command_fails_for_a_diverging_run_and_keeps_its_results(tmp_path, flags, code):
+    words = ["run", "--task", "quadratic(5)", "--algorithm", "minibatch(lr=2.0)", "--steps", "30"]
+    command = [sys.executable, "-m", "offbeat", *words, "--out", tmp_path / "run", *flags]
+    assert run_forked(command).returncode == code
+    assert offbeat.resume(tmp_path / "run").diverging
+
+
 def test_a_study_marks_its_diverging_settings(tmp_path):
     experiment = {"task": "quadratic(5)", "stop": {"steps": 30}}
     source = {"experiment": experiment, "grid": {"algorithm": list(METHODS.values())}}
