@@ -182,7 +182,8 @@ class Record:
         nodes: In gossip on at most 200 nodes, also evaluate each node's own model, which is
             slower. It adds the mean and the worst over the nodes, as ``test_accuracy_node_worst``.
         moments: Under a real clock, send each worker's optimiser state with its results, so that it
-            survives the worker's process. Under the virtual clock it always survives.
+            survives the worker's process. Without it an AdamW result is a third as large, but a
+            crash or a resume loses that state. Under the virtual clock it always survives.
         save_every_s: Wall-clock seconds between checkpoints. The first comes after a thirtieth
             of that, and the interval doubles until it reaches this value. A large model is saved
             less often if saving would otherwise hold up training for over 2.5% of the time.
@@ -194,6 +195,6 @@ class Record:
     trace: bool = True
     track: list[Literal["tensorboard", "wandb", "mlflow", "trackio"]] = field(default_factory=list)
     nodes: bool = False
-    moments: bool = False
+    moments: bool = True
     save_every_s: Positive = 30.0
     max_failed_saves: PositiveInt = 10

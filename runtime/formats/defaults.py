@@ -72,10 +72,7 @@ def spell_out_earlier_defaults(table: Mapping[str, Any]) -> Mapping[str, Any]:
     if find_revision(table) > LAST_UNRECORDED_REVISION:
         return table
     parts = {part: _spell_out_part(part, table[part]) for part in PARTS if part in table}
-    record = table.get("record", {})
-    if isinstance(record, Mapping):
-        record = {"moments": True, **record}
-    return {"execution": {"path": "legacy"}, **table, **parts, "record": record}
+    return {"execution": {"path": "legacy"}, **table, **parts}
 
 
 def _spell_out_part(part: str, given: object) -> object:

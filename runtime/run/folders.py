@@ -56,17 +56,20 @@ def read_original_rules(folder: Path) -> dict[str, Any]:
     stored = load_toml(path)
     if "record" not in stored:  # the user's own file, which no run has written
         return {}
-    rules = upgrade_settings(path, stored).get(input_rules.KEY)
-    if rules != input_rules.LEGACY:  # no default has changed since 0.2
-        return {} if rules is None else {input_rules.KEY: rules}
+    table = upgrade_settings(path, stored)
+    rules = table.get(input_rules.KEY)
+    original: dict[str, Any] = {} if rules is None else {input_rules.KEY: rules}
+    if not table["record"].get("moments", True):  # the default from 0.2 to 0.10
+        original["record.moments"] = False
+    if rules != input_rules.LEGACY:  # no other default has changed since 0.2
+        return original
     if checkpoint.has_checkpoint(folder / "checkpoint"):
         revision = checkpoint.read(folder / "checkpoint")[0]["revision"]
     elif read_format(path, stored, "run folder", RUN_FORMAT) == 1:
         revision = LAST_UNRECORDED_REVISION
     else:
         revision = REVISION
-    earlier = {defaults.KEY: "0.1"} if revision <= LAST_UNRECORDED_REVISION else {}
-    return {input_rules.KEY: rules, **earlier}
+    return original | ({defaults.KEY: "0.1"} if revision <= LAST_UNRECORDED_REVISION else {})
 
 
 def check_matches_checkpoint(

@@ -56,7 +56,7 @@ def test_a_peer_grows_with_its_neighbours():
 
 def test_the_server_stores_moments_only_if_they_are_recorded():
     run = {"algorithm": "diloco", "task": "quadratic(1000)", "work": "local-steps(adamw)"}
-    extra = estimate("server", record={"moments": True}, **run) - estimate("server", **run)
+    extra = estimate("server", **run) - estimate("server", record={"moments": False}, **run)
     assert extra == pytest.approx(8 * 2 * 2 * 8000, rel=0.01)  # stored, and arriving with a result
 
 

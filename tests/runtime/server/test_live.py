@@ -20,6 +20,7 @@ from offbeat.runtime.experiment.engines import ENGINES, Virtual
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.metrics import list_columns
 from offbeat.runtime.experiment.settings import Evaluate, Stop
+from offbeat.runtime.run.folders import read_original_rules
 from offbeat.runtime.run.prometheus import Exporter
 from offbeat.runtime.server.live import LiveScheduler
 from offbeat.runtime.server.scheduler import JobScheduler
@@ -306,6 +307,7 @@ def test_a_run_can_resume_with_another_engine(tmp_path):
 
 ADAMW = "local-steps(adamw(lr=0.05), steps=3)"
 LIVE = {"clock": "real", "pace": 1e-4, "work": ADAMW}
+STAYING = LIVE | {"record": {"moments": False}}
 
 
 def without_moments(result):
@@ -319,7 +321,7 @@ def without_moments(result):
 @pytest.mark.parametrize("policy", ["pause", "lose"])
 def test_a_dead_worker_loses_its_moments_and_the_run_reports_it(work, policy, tmp_path, caplog):
     engine, fleet = here(kills=0.03, seed=3), f"{N} uniform(0.5) on_outage={policy}"
-    result = run("pure", engine, fleet, **LIVE | {"work": work}, folder=tmp_path)
+    result = run("pure", engine, fleet, **STAYING | {"work": work}, folder=tmp_path)
     assert Counter() < Counter(without_moments(result)) <= Counter(engine.made.killed)
     assert caplog.text.count("lost its optimiser's moments") == len(without_moments(result))
     np.testing.assert_array_equal(offbeat.replay(tmp_path).x, result.x)
@@ -333,7 +335,7 @@ def test_a_cancelled_job_leaves_the_moments_unchanged(tmp_path):
                 server.assign(other)
 
     parts = "quadratic(5, noise=0.3)", Impatient(), f"{N} lognormal(1.0, 20.0)"
-    result = offbeat.run(*parts, engine=here(), **LIVE, stop={"steps": 60}, folder=tmp_path)
+    result = offbeat.run(*parts, engine=here(), **STAYING, stop={"steps": 60}, folder=tmp_path)
     assert result.facts["cancelled"] == 60
     assert without_moments(result) == []
     np.testing.assert_array_equal(offbeat.replay(tmp_path, algorithm=Impatient()).x, result.x)
@@ -342,7 +344,8 @@ def test_a_cancelled_job_leaves_the_moments_unchanged(tmp_path):
 @pytest.mark.each(2)
 @pytest.mark.parametrize("kept", [False, True])
 def test_moments_survive_a_process_only_if_they_are_recorded(kept, tmp_path):
-    run("pure", here(), f"{N} 1.0", **LIVE, record={"moments": kept}, folder=tmp_path)
+    run("pure", here(), f"{N} 1.0", **(LIVE if kept else STAYING), folder=tmp_path)
+    assert read_original_rules(tmp_path).get("record.moments", True) == kept
     result = offbeat.resume(tmp_path, overrides=["stop.steps=300"])
     assert sorted(without_moments(result)) == ([] if kept else [*range(N)])
     np.testing.assert_array_equal(offbeat.replay(tmp_path).x, result.x)
