@@ -3,6 +3,7 @@
 import math
 import os
 import re
+import stat
 import tempfile
 from collections.abc import Generator, Sequence
 from contextlib import ExitStack, chdir, closing
@@ -26,6 +27,7 @@ from offbeat.runtime.studies.script_command import find_script_file
 from offbeat.runtime.studies.script_inputs import locate_file
 
 MAX_RETRIES = 3  # of a run whose node or process is lost, as for lack of memory
+PART_BYTES = 2**26  # of a large file; Ray's store spills to the disk
 
 
 class Reply(NamedTuple):
@@ -34,13 +36,13 @@ class Reply(NamedTuple):
     Attributes:
         line: The run's line.
         files: The files of its folder.
-        too_large: The names of those that could not be sent.
+        large: The mode of each file that does not fit into the reply, and its parts in Ray's store.
         generated: The inputs that the run itself has made in its copy of the code.
     """
 
     line: Line
     files: shipping.Files
-    too_large: list[str]
+    large: dict[str, tuple[int, list[Any]]]
     generated: list[str]
 
 
@@ -105,31 +107,35 @@ def _run_in_copy(files: shipping.Files, limit_s: float, job: CellJob) -> Reply:
         written = shipping.read_dates(code).items() - shipped.items()
         paths = {f"{FILES}/{name}": code / name for name, _ in written}
         paths |= {name: folder / name for name in shipping.read_dates(folder)}
-        packed, room = {}, shipping.MAX_SHIPPED_BYTES
+        packed, large, room = {}, {}, shipping.MAX_SHIPPED_BYTES
         for name, path in sorted(paths.items(), key=lambda item: item[1].stat().st_size):
             if (room := room - path.stat().st_size) >= 0:
                 packed[name] = path.read_bytes(), path.stat().st_mode
+            else:
+                with path.open("rb") as file:
+                    parts = iter(partial(file.read, PART_BYTES), b"")
+                    large[name] = path.stat().st_mode, [load().put(part) for part in parts]
         made = {code / name for name, _ in written}
         if job.is_private:
             made = {code / name for name in shipping.read_dates(folder / FILES)}
         script = job.table["script"]
         generated = [name for name in line["inputs"] if code / locate_file(name, script) in made]
-        return Reply(line, packed, sorted(paths.keys() - packed.keys()), generated)
+        return Reply(line, packed, large, generated)
 
 
 def _store_reply(reply: Reply, job: CellJob) -> Line:
-    line, files, too_large, generated = reply
+    line, files, large, generated = reply
     folder = Path(str(job.folder))
     clear_run_folder(folder)
     shipping.unpack_files(files, folder)
-    if too_large:
-        log.warning(
-            "%s lacks %s, since a run on Ray returns at most %g MB. Write large files to a folder "
-            "that the nodes share.",
-            folder,
-            ", ".join(too_large),
-            shipping.MAX_SHIPPED_BYTES / 1e6,
-        )
+    ray = load()
+    for name, (mode, parts) in large.items():
+        shipping.unpack_files({name: (b"", mode | stat.S_IWUSR)}, folder)
+        try:
+            with (folder / name).open("ab") as file:
+                file.writelines(map(ray.get, parts))
+        except ray.exceptions.RayError as error:
+            return {"error": f"its node was lost before it had sent {name}: {error}"}
     inputs = {  # this machine cannot follow the changes of a node's own files
         name: digest
         for name, digest in line["inputs"].items()

@@ -13,6 +13,7 @@ from ray_nodes import add_node
 
 import offbeat
 from offbeat.runtime.engines.ray.loopback import loopback_only
+from offbeat.runtime.launch.fleet import shipping
 from offbeat.runtime.report.report import collect_data
 
 SCRIPT = """
@@ -122,6 +123,19 @@ def test_a_file_that_a_run_generates_on_ray_counts_as_missing_from_the_project()
     assert offbeat.study(describe_study()).reused == 1
     Path("conf/rate.json").write_text("0.75")
     assert offbeat.study(describe_study()).rows[0]["val_loss"] == 8 / 4**8
+
+
+@pytest.mark.wide
+def test_a_run_on_ray_returns_a_file_that_is_too_large_for_one_reply():
+    size = shipping.MAX_SHIPPED_BYTES + 1
+    write = f'with open("large.bin", "wb") as file: file.seek({size} - 3); file.write(b"end")\n'
+    Path("train.py").write_text(SCRIPT + write)
+    assert offbeat.study(describe_study(), "study", engine="ray").rows[0]["error"] is None
+    (path,) = Path("study").glob("runs/*/files/large.bin")
+    with path.open("rb") as file:
+        file.seek(size - 4)
+        assert file.read() == b"\0end"
+    path.unlink()
 
 
 @pytest.mark.wide
