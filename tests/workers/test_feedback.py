@@ -456,7 +456,7 @@ def test_only_seeded_noise_repeats_and_it_reports_no_epsilon(name, tmp_path):
     secret = run("", folder=tmp_path)
     assert "epsilon" in secret.final
     assert not np.isin(secret.x, run("").x).any()
-    assert "noise was never stored" in offbeat.replay(tmp_path).notes[-1]
+    assert "noise was never stored" in offbeat.replay(tmp_path, task=canonical()).notes[-1]
     seeded = run(", seeded=true")
     assert "epsilon" not in seeded.final
     np.testing.assert_array_equal(seeded.x, run(", seeded=true").x)
