@@ -152,6 +152,7 @@ class Partition:
         may_be_clipped: bool = False,
     ) -> None:
         longest = longest or max(sizes, default=0)
+        self._arguments = compressor, sizes, dtype, n, longest
         self.format = _choose_format(compressor, dtype, longest, scales_entries)
         self.scales_entries = isinstance(self.format, ScaledRows)
         self.may_be_clipped = may_be_clipped
@@ -174,6 +175,10 @@ class Partition:
         ends = [j * self.block_count // n * self.format.nbytes for j in range(n + 1)]
         self.parts = [slice(*pair) for pair in pairwise(ends)]
         self.part_bytes = [part.stop - part.start for part in self.parts]
+
+    def without_scales(self) -> "Partition":
+        """Return the same division, encoded without per-entry scales."""
+        return Partition(*self._arguments, may_be_clipped=self.may_be_clipped)
 
     def count_sent_bytes(self, node: int) -> int:
         """Return what ``node`` sends in one all-reduce."""

@@ -8,8 +8,8 @@ A message may come early, twice or out of order. None is acknowledged: a node's 
 has all parts, and its next part shows that it has all means.
 """
 
-from collections.abc import Sequence
-from typing import TYPE_CHECKING
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -26,6 +26,7 @@ if TYPE_CHECKING:
 
     from offbeat.algorithms.compression.partition import Partition, PartReducer
 
+SCALED = "is_scaled"  # a key of the state
 Messages = dict[int, dict[int, list[bytes]]]  # message number -> other node -> bytes per vector
 
 
@@ -66,6 +67,16 @@ class PartitionedProtocol(Stateful):
         self.is_active = False
         self.received: Messages = {}  # including this node's messages to itself
         self.sent: Messages = {}  # kept for retransmission
+
+    def state(self) -> dict[str, Any]:
+        """Return the state, and whether its messages are encoded with per-entry scales."""
+        return super().state() | ({SCALED: True} if self.errors.partition.scales_entries else {})
+
+    def restore(self, state: Mapping[str, Any]) -> None:
+        """Load a state. One without scales stays so, since it may hold encoded messages."""
+        if SCALED not in state:
+            self.errors = type(self.errors)(self.errors.partition.without_scales(), self._i)
+        super().restore({key: value for key, value in state.items() if key != SCALED})
 
     def _list_reducers(self, round_: int) -> list["PartReducer"]:
         is_compressed = round_ >= self._warmup_rounds

@@ -176,6 +176,12 @@ def _steps_unused_parameters(settings: Settings) -> bool:
     return bool(settings.get("weight_decay")) or _get_option(settings, "work", "name") != "gradient"
 
 
+def _quantises_for_optimizer(settings: Settings) -> bool:
+    is_adaptive = "optimizer" in settings and _get_option(settings, "optimizer", "name") != "SGD"
+    is_all_reduce = _is_method("allreduce", "async-allreduce")(settings)
+    return is_adaptive and is_all_reduce and _uses("int4", "int8")(settings)
+
+
 def _adds_privacy_noise(settings: Settings) -> bool:
     has_noise = re.search(r"noise'?\s*[=:]\s*0*\.?0*[1-9]", str(settings.get("work")))
     return bool(has_noise) and _uses("clip-noise", "clip21-sgd2m")(settings)
@@ -314,6 +320,11 @@ CORRECTIONS = (
         "the privacy noise now comes from the system's entropy. The earlier noise follows from the "
         "seed, so the epsilon of those steps is no guarantee",
         _adds_privacy_noise,
+    ),
+    Correction(
+        10,
+        "a quantised mean no longer rounds small gradients to zero for an optimiser such as Adam",
+        _quantises_for_optimizer,
     ),
 )
 

@@ -383,8 +383,7 @@ class QuorumRounds:
                 data = np.concatenate(pieces) if pieces else None
                 self._send(node, RESULT, 0, replace(summary, position=self.position), data)
             else:
-                shared = [transfer.dump_shared() for transfer in self._transfers]
-                head = SharedHead(self.position, shared)
+                head = SharedHead(self.position, self.dump_scales())
                 self._send(node, STATE, 0, head, self._participant.dump_shared_state())
 
     def _continue_from_spare(self) -> None:
@@ -403,6 +402,15 @@ class QuorumRounds:
             self._owners = self.members
             for transfer in self._transfers:
                 transfer.set_members(self.members, self._me)
+
+    def dump_scales(self) -> list[list[bytes]]:
+        """Return the transfers' state that follows from the results up to ``position``."""
+        return [transfer.dump_shared() for transfer in self._transfers]
+
+    def load_scales(self, scales: Sequence[Sequence[bytes]]) -> None:
+        """Before the first view, load what ``dump_scales`` has returned at the same position."""
+        pairs = zip(self._transfers, scales, strict=True)
+        self._transfers = [transfer.copy_with_shared(shared) for transfer, shared in pairs]
 
     def clear_errors(self) -> None:
         """Between two rounds, forget the rounding errors that this node has yet to send."""

@@ -67,6 +67,12 @@ def _clips_mean(experiment: Experiment) -> bool:
     return steps_on_mean and getattr(innermost(experiment.given_work), "clip", None) is not None
 
 
+def _is_adaptive(experiment: Experiment) -> bool:
+    method, optimizer = experiment.algorithm, experiment.optimizer
+    steps_on_mean = is_all_reduce_sgd(method) or has_gradient_rounds(method)
+    return steps_on_mean and optimizer is not None and not optimizer.is_plain_sgd
+
+
 def _make_settings(experiment: Experiment, is_scheduled: bool) -> NetworkSettings:
     assert experiment.topology is not None
     assert isinstance(experiment.algorithm, Gossip)
@@ -83,6 +89,7 @@ def _make_settings(experiment: Experiment, is_scheduled: bool) -> NetworkSetting
         mean_optimizer=experiment.mean_optimizer,
         mean_clip=experiment.mean_clip,
         clips_mean=_clips_mean(experiment),
+        is_adaptive=_is_adaptive(experiment),
         task=task,
         work=experiment.work,
         first_progress=RunLength(experiment).plan_round(0, 0.0) if follows_run else None,

@@ -334,6 +334,7 @@ class Network:
             sizes,
             self.dtype,
             self.topology.n,
+            scales_entries=self.settings.is_adaptive,
             may_be_clipped=self.settings.clips_mean,
         )
 

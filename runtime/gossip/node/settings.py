@@ -36,6 +36,8 @@ class NetworkSettings:
         mean_optimizer: The optimiser, if the method takes its steps.
         mean_clip: The clipping and weight decay of the mean gradient, without an optimiser.
         clips_mean: Whether the run clips the mean gradient, with or without an optimiser.
+        is_adaptive: Whether the mean gradient is for an optimiser such as Adam, so that its small
+            entries need fine steps of quantisation.
         task: The task on which the nodes compute their jobs; None if their caller does that.
         work: The update rule of a job.
         first_progress: The run's progress at its start, if the schedule follows the run.
@@ -56,6 +58,7 @@ class NetworkSettings:
     mean_optimizer: MeanStepper | None = None
     mean_clip: "MeanClip | None" = None
     clips_mean: bool = False
+    is_adaptive: bool = False
     task: Task | None = None
     work: Work = field(default_factory=gradient)
     first_progress: RunProgress | None = None

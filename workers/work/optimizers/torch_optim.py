@@ -48,6 +48,13 @@ class OptimizerFactory:
         """Whether a worker elsewhere can build it from its table, without running a user's code."""
         return self._given.function is None
 
+    @property
+    def is_plain_sgd(self) -> bool:
+        """Whether it is known to build torch's SGD, whose steps are as small as their gradients."""
+        from torch.optim import SGD
+
+        return getattr(self._factory, "func", self._factory) is SGD
+
     def table(self) -> dict[str, Any]:
         """Return its form in an experiment file."""
         return describe_factory(self._given)

@@ -125,6 +125,12 @@ class QuorumTransfer(Stateful):
         self._starts += 1
         process = repr((node.i, node.incarnation, self._starts)).encode()
         sizes = network.partition.sizes if network.partition else [node.task.dim]
+        layout = Layout(
+            self._compressor,
+            sizes,
+            scales_entries=network.settings.is_adaptive,
+            may_be_clipped=network.settings.clips_mean,
+        )
         self._rounds = QuorumRounds(
             self,
             node.i,
@@ -132,7 +138,7 @@ class QuorumTransfer(Stateful):
             self._needed_replicas,
             self.healer.latest,
             int.from_bytes(hashlib.blake2b(process, digest_size=7).digest()),  # as in a replay
-            [Layout(self._compressor, sizes, may_be_clipped=network.settings.clips_mean)],
+            [layout],
             network.dtype,
         )
         self.healer.snapshots = SnapshotExchange(self.max_item_bytes)
@@ -336,7 +342,9 @@ class QuorumTransfer(Stateful):
         if self._pending is not None:
             # The node that began that round may have failed, and the others may never begin it.
             self._pending = None
+            scales = self._rounds.dump_scales()
             self._start_protocol(self._rounds.views.own.links)
+            self._rounds.load_scales(scales)
             self._rounds.wait_for_all(True)
             self._has_input = True
         return taken[0].data.getvalue()
@@ -370,6 +378,7 @@ class QuorumTransfer(Stateful):
             "counters": dump_state(counters),
             "progress": dump_state(progress),
             "has_bad_job": self.has_bad_job,
+            "scales": dump_state(self._rounds.dump_scales()),
         }
 
     def restore(self, state: Mapping[str, Any]) -> None:
@@ -383,3 +392,5 @@ class QuorumTransfer(Stateful):
             self.healer.applied = decode_item(applied, Position)
             self.results += [RoundResult(decode_item(at, Position), *rest) for at, *rest in results]
         self.open_links(are_up=True)
+        if self.has_model and "scales" in state:  # before 0.11 all nodes had none
+            self._rounds.load_scales(load_state(None, state["scales"]))
