@@ -10,30 +10,19 @@ from importlib.util import find_spec
 from types import ModuleType
 
 
-def export_lazily(package: str, *former_parts: str) -> Callable[[str], object]:
+def export_lazily(package: str) -> Callable[[str], object]:
     """Return a ``__getattr__`` for what ``package`` imports under ``if TYPE_CHECKING``.
 
     Importing one module of the package then does not import the others.
-
-    Args:
-        package: The name of the calling package.
-        *former_parts: If the package once was a single module, the submodules that it was split
-            into. All their names are attributes of the package too.
     """
     sys.modules[package].__class__ = _LazyPackage
 
     def get_attribute(name: str) -> object:
         if source := _read_exports(package).get(name):
             return getattr(import_module(source), name)
-        if name.isidentifier() and not name.startswith("__"):
-            for part in former_parts:
-                module = import_module(f"{package}.{part}")
-                try:
-                    return getattr(module, name)
-                except AttributeError:
-                    continue
-            if find_spec(f"{package}.{name}") is not None:
-                return import_module(f"{package}.{name}")
+        is_public = name.isidentifier() and not name.startswith("__")
+        if is_public and find_spec(f"{package}.{name}") is not None:
+            return import_module(f"{package}.{name}")
         raise AttributeError(f"module {package!r} has no attribute {name!r}")
 
     return get_attribute

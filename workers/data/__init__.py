@@ -7,6 +7,6 @@ from offbeat.core.lazy import export_lazily
 if TYPE_CHECKING:
     from offbeat.workers.data.datasets import Data, Rows, inside, load, read
 else:
-    __getattr__ = export_lazily(__name__, "datasets")
+    __getattr__ = export_lazily(__name__)
 
 __all__ = ["Data", "Rows", "inside", "load", "read"]

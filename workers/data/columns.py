@@ -9,7 +9,6 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.core.errors import ConfigError, suggest_name
-from offbeat.core.imports import import_optional
 from offbeat.core.input_rules import is_legacy
 from offbeat.core.logs import log
 from offbeat.core.names import list_names, normalize_name
@@ -65,8 +64,8 @@ def read_parquet(
     columns. Columns that are left out are named in a warning, unless ``texts`` is set: then it is
     a known data set, whose features may be one column of texts, which are returned as they are.
     """
-    pandas = import_optional("pandas", "data", f"{paths[0]}")
-    import_optional("pyarrow", "data", f"{paths[0]}")
+    import pandas
+
     try:
         frame = pandas.concat([pandas.read_parquet(path) for path in paths])
     except (OSError, ValueError) as error:  # pyarrow's errors derive from these
@@ -160,7 +159,9 @@ def _stack_cells(path: Path, column: "pd.Series") -> NDArray:
 
 
 def _decode_image(picture: dict[str, bytes]) -> NDArray:
-    image = import_optional("PIL.Image", "data", "an image").open(io.BytesIO(picture["bytes"]))
+    from PIL import Image
+
+    image = Image.open(io.BytesIO(picture["bytes"]))
     if image.mode not in ("L", "RGB"):
         raise ValueError(f"an image is {image.mode}, neither grey nor RGB")
     return np.asarray(image)

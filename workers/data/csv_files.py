@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from offbeat.core.errors import ConfigError
-from offbeat.core.imports import import_optional
 from offbeat.core.input_rules import is_legacy, refuses_ambiguity
 from offbeat.core.tables import (
     DECIMAL_COMMA,
@@ -45,7 +44,8 @@ def read_frame(path: Path, separators: Sequence[str], target: str | None) -> "pd
         separators: The characters that may separate its columns.
         target: The name of one column, by which the header is told from a title.
     """
-    pandas = import_optional("pandas", "data", f"{path}")
+    import pandas
+
     text = read_text(path)
     line, separator, names = _locate_header(path, text, separators, target)
     # Blank the titles, and then the rows of empty cells. pandas skips blank lines but counts them,
@@ -113,7 +113,8 @@ def _convert_text(path: Path, frame: "pd.DataFrame", separator: str) -> None:
     Raises:
         ConfigError: It is unclear whether the file's commas are decimal marks.
     """
-    pandas = import_optional("pandas", "data", f"{path}")
+    import pandas
+
     kinds = [dtype.kind for dtype in frame.dtypes]
     fractional = (frame.iloc[:, at].dropna() % 1 for at, kind in enumerate(kinds) if kind == "f")
     has_points = any(column.any() for column in fractional)

@@ -16,7 +16,6 @@ from numpy.typing import NDArray
 from scipy.sparse import csr_array
 
 from offbeat.core.errors import ConfigError, suggest_name
-from offbeat.core.imports import import_optional
 from offbeat.core.input_rules import is_legacy
 from offbeat.core.limits import check_memory
 from offbeat.core.names import normalize_name, warn_of_similar_names
@@ -228,7 +227,8 @@ def _read_files(
 
 def _load_bundled(name: str) -> tuple[NDArray, NDArray]:
     # Reads the files of load_digits and the like directly: importing sklearn takes a second.
-    sklearn = find_spec("sklearn") or import_optional("sklearn", "data", f'data set "{name}"')
+    sklearn = find_spec("sklearn")
+    assert sklearn is not None
     file = {"digits": "digits.csv.gz", "wine": "wine_data.csv"}.get(name, f"{name}.csv")
     path = Path(str(sklearn.origin)).parent / "datasets" / "data" / file
     table = _read_numbers(path, int(name != "digits"))  # the others start with a line of sizes
@@ -245,7 +245,8 @@ def _read_numbers(path: Path, skip: int) -> NDArray:
 
 
 def _read_libsvm(path: Path, dtype: np.dtype, sparse: bool) -> tuple[NDArray | csr_array, NDArray]:
-    load_svmlight_file = import_optional("sklearn.datasets", "data", f"{path}").load_svmlight_file
+    from sklearn.datasets import load_svmlight_file
+
     try:
         with open_utf8(path) as file, np.errstate(over="ignore"):
             # A value that overflows float32 becomes infinite, and is reported later.

@@ -13,7 +13,6 @@ from urllib.parse import quote
 import msgspec
 
 from offbeat.core.errors import ConfigError, suggest_name
-from offbeat.core.imports import import_optional
 from offbeat.core.logs import log
 
 __all__ = ["Known", "fetch", "place"]
@@ -121,7 +120,6 @@ def fetch_splits(source: str, splits: Sequence[str], folder: Path) -> None:
 def _download(source: str, prefixes: Mapping[str, str], folder: Path) -> None:
     """Create ``folder`` atomically; ``prefixes`` maps each split to the start of its file names."""
     owner, name, subset, _ = _parse_source(source)
-    import_optional("pyarrow", "data", source)  # fail before the download, not after
     listing_url = f"{_get_endpoint()}/api/datasets/{quote(f'{owner}/{name}')}/parquet"
     listing, _ = _request(source, listing_url, folder, is_first=True)
     splits = _select(source, _parse_listing(source, listing), "subset", subset)

@@ -9,7 +9,6 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.core.errors import ConfigError, suggest_name
-from offbeat.core.imports import import_optional
 from offbeat.core.registry import Reads
 from offbeat.workers.data import cifar, hub, idx
 
@@ -72,8 +71,9 @@ def _find_parquet_files(folder: Path, split: str) -> list[Path]:
 
 def _read_parquet_split(files: list[Path]) -> tuple[NDArray[np.uint8], NDArray[np.int64]]:
     """Read encoded images and their labels, as the Hugging Face hub stores them."""
-    parquet = import_optional("pyarrow.parquet", "data", str(files[0]))
-    pillow = import_optional("PIL.Image", "data", str(files[0]))
+    from PIL import Image
+    from pyarrow import parquet
+
     pixels: list[NDArray[np.uint8]] = []
     labels: list[int] = []
     for path in files:
@@ -83,7 +83,7 @@ def _read_parquet_split(files: list[Path]) -> tuple[NDArray[np.uint8], NDArray[n
             if column is None or "label" not in table:
                 raise ValueError(f"its columns are {', '.join(table)}")
             for row, (cell, label) in enumerate(zip(table[column], table["label"], strict=True), 1):
-                image = pillow.open(io.BytesIO(cell["bytes"]))
+                image = Image.open(io.BytesIO(cell["bytes"]))
                 if image.mode not in ("L", "RGB") or type(label) is not int or label < 0:
                     raise ValueError(f"row {row} has a {image.mode} image with label {label!r}")
                 pixels.append(np.atleast_3d(np.asarray(image)).transpose(2, 0, 1))

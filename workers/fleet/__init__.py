@@ -7,6 +7,6 @@ from offbeat.core.lazy import export_lazily
 if TYPE_CHECKING:
     from offbeat.workers.fleet.fleet import Fleet, Outage, Timing, outside
 else:
-    __getattr__ = export_lazily(__name__, "fleet")
+    __getattr__ = export_lazily(__name__)
 
 __all__ = ["Fleet", "Outage", "Timing", "outside"]

@@ -32,9 +32,7 @@ if TYPE_CHECKING:
     from offbeat.workers.work.optimizers.contract import INNERS, InnerOptimizer
     from offbeat.workers.work.steps import LocalSteps, local_steps
 else:
-    __getattr__ = export_lazily(
-        __name__, "steps", "optimizers.builtin", "optimizers.contract", "contract"
-    )
+    __getattr__ = export_lazily(__name__)
 
 __all__ = [
     "INNERS",
