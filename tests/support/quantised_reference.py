@@ -75,10 +75,12 @@ def run_round(nodes, values, factor=1.0, device=None):
     return outs
 
 
-def train_allreduce(compressor, steps, may_be_clipped=False):
+def train_allreduce(compressor, steps, may_be_clipped=False, is_sgd=False):
     model, inputs, targets = make_problem()
     parameters = list(model.parameters())
-    optimizer = torch.optim.AdamW(parameters, lr=LR)
+    optimizer = (
+        torch.optim.SGD(parameters, LR, 0.9) if is_sgd else torch.optim.AdamW(parameters, LR)
+    )
     average = PlainMean(compressor, [p.numel() for p in parameters], may_be_clipped)
     for _ in range(steps):
         losses = [nn.functional.mse_loss(model(inputs[i]), targets[i]) for i in range(N)]
@@ -121,8 +123,8 @@ def train_diloco(compressor, rounds, pairs, warmup=0):
 ROUNDS = 6
 # Each method, and what returns its mean model after those rounds.
 CASES = {
-    "allreduce(compressor=int4)": lambda: train_allreduce("int4", ROUNDS),
-    "allreduce(compressor=int8)": lambda: train_allreduce("int8", ROUNDS),
+    "allreduce(compressor=int4)": lambda: train_allreduce("int4", ROUNDS, is_sgd=True),
+    "allreduce(compressor=int8)": lambda: train_allreduce("int8", ROUNDS, is_sgd=True),
     "allreduce(compressor=bf16)": lambda: train_allreduce("bf16", ROUNDS),
     "diloco(allreduce=ring, momentum=0.5, compressor=int8, warmup_steps=2)": lambda: train_diloco(
         "int8", ROUNDS, [[LOCAL_STEPS, 0]] * N, 2
@@ -136,6 +138,8 @@ CASES = {
 def assert_resumed_run_is_exact(method, folder, fleet="4 0.002", **options):
     """Assert that a run equals the plain loop, and has the simulator's traffic."""
     settings = SETTINGS if "diloco" in method else SETTINGS | {"work": None}
+    if method.startswith("allreduce(compressor=int"):  # AdamW would get per-entry scales
+        settings = settings | {"optimizer": f"SGD(lr={LR}, momentum=0.9)"}
     offbeat.run(make_task(), method, fleet, stop={"steps": 4}, folder=folder, **settings, **options)
     overrides = [f"stop.steps={ROUNDS}"]
     result = offbeat.resume(folder, overrides=overrides, task=make_task(), progress=False)

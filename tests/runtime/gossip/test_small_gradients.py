@@ -5,6 +5,9 @@ import pytest
 import torch
 
 import offbeat
+from offbeat.algorithms.compression import COMPRESSORS
+from offbeat.algorithms.compression.partition import Partition
+from offbeat.runtime.allreduce.partitioned import PartitionedProtocol
 
 METHODS = "allreduce", "async-allreduce"
 
@@ -49,3 +52,22 @@ def test_a_resumed_run_goes_on_training_them(method, engine, tmp_path):
     assert measure_small_rows(resumed) == pytest.approx(0.35, rel=0.1)
     if method == "allreduce":
         np.testing.assert_allclose(resumed.x, train("allreduce(compressor=int4)").x, rtol=1e-9)
+
+
+def test_a_live_node_keeps_the_encoding_of_a_state_without_scales():
+    """That state may hold messages, which the other encoding would misread."""
+
+    def make_node(has_scales):
+        dtype = np.dtype(np.float32)
+        partition = Partition(COMPRESSORS.parse("int8"), [256], dtype, 2, scales_entries=has_scales)
+        return PartitionedProtocol(partition, 0, [256], dtype, 0, None)
+
+    values = [np.linspace(-1, 1, 256, dtype=np.float32)]
+    sent = {}
+    for had_scales in False, True:
+        node = make_node(True)
+        node.restore(make_node(had_scales).state())
+        node.restore(node.state())
+        sent[had_scales] = node.start(0, values)[0].items
+        assert sent[had_scales] == make_node(had_scales).start(0, values)[0].items
+    assert sent[False] != sent[True]
