@@ -760,7 +760,7 @@ def _run_loop(
         result.notes.append(warning)
     if folder is not None and not _is_summarized(folder, engine, reason):
         summary = {"reason": reason, **final, **facts, "histogram": records.histogram.tolist()}
-        summary |= {DIVERGING: True} if warning else {}
+        summary |= {DIVERGING: True} if result.diverging else {}
         summary |= {"best_step": result.best.metrics["step"]} if result.best else {}
         if stored_notes := [*experiment.notes, *engine.notes]:
             summary["notes"] = stored_notes

@@ -20,7 +20,7 @@ from offbeat.runtime.api.seed_tables import write_table
 from offbeat.runtime.compute.flat import load_into_module
 from offbeat.runtime.compute.loop_model import LoopModel
 from offbeat.runtime.experiment import metrics
-from offbeat.runtime.experiment.divergence import DIVERGING, describe_divergence
+from offbeat.runtime.experiment.divergence import DIVERGING, DRIFTING, describe_divergence
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.splits import get_splits
 from offbeat.runtime.run.best import NO_BEST, BestModel
@@ -84,7 +84,9 @@ class Result:
 
     @property
     def diverging(self) -> bool:
-        """Whether the loss ended far above its start; ``notes`` then has the figures."""
+        """Whether the loss ended far above its start, or the nodes drifted apart; see ``notes``."""
+        if any(DRIFTING in note for note in self.notes):
+            return True
         return describe_divergence(row.get("loss") for row in self.rows) is not None
 
     @cached_property

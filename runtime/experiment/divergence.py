@@ -4,6 +4,7 @@ import math
 from collections.abc import Iterable, Mapping
 
 DIVERGING = "diverging"  # the mark in tables
+DRIFTING = "the nodes are drifting apart without bound"  # in a note of a gossip run
 NEGLIGIBLE = 1e-9  # a loss that is zero but for rounding
 
 

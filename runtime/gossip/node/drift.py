@@ -14,6 +14,7 @@ from offbeat.algorithms.base import get_method_name
 from offbeat.algorithms.gossip import Gossip
 from offbeat.core.array_types import Array
 from offbeat.core.tensors import get_namespace
+from offbeat.runtime.experiment.divergence import DRIFTING
 
 MARGIN = 3
 FIRST_STEP = 20  # before it, a model that starts at zero can grow faster while momentum builds up
@@ -59,6 +60,6 @@ class DriftDetector:
                 "entry, use rotated1."
             )
         return (
-            f"{get_method_name(self._method)}: the nodes are drifting apart without bound. By step "
+            f"{get_method_name(self._method)}: {DRIFTING}. By step "
             f"{step:,}, the distance between their models has grown to {distance:.3g}. {fix}"
         )

@@ -66,6 +66,14 @@ def test_the_command_fails_for_a_diverging_run_and_keeps_its_results(tmp_path, f
     assert offbeat.resume(tmp_path / "run").diverging
 
 
+def test_nodes_that_drift_apart_count_as_diverging_although_their_mean_is_good():
+    method = "choco(lr=0.01, gamma=1.0, compressor='topk(0.1)')"
+    result = offbeat.run("quadratic(40)", method, 8, "ring", stop={"steps": 300}, progress=False)
+    assert result.final["consensus"] > 1000
+    assert describe_divergence(result.column("loss")) is None
+    assert result.diverging
+
+
 def test_a_study_marks_its_diverging_settings(tmp_path):
     experiment = {"task": "quadratic(5)", "stop": {"steps": 30}}
     source = {"experiment": experiment, "grid": {"algorithm": list(METHODS.values())}}
