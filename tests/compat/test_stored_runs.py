@@ -226,6 +226,16 @@ def test_a_pickled_graph_function_gives_the_rounds_that_were_not_stored(stored, 
     assert [topology.graph(k).number_of_edges() for k in (99, 100)] == [3, 4]  # a star, a ring
 
 
+def test_a_run_keeps_its_reading_of_a_table_that_is_now_refused(stored):
+    expected = EXPECTED["4edfb115/tables"]["ambiguous-edges"]
+    folder = stored("4edfb115/tables", "runs/ambiguous-edges")
+    offbeat.resume(folder, overrides=["stop.steps=30"], progress=False)  # writes today's format
+    continued = offbeat.resume(folder, overrides=expected["overrides"], progress=False)
+    assert_same_model(continued.x, expected["continued"]["x"])
+    with pytest.raises(offbeat.ConfigError, match="directed"):
+        offbeat.run("quadratic(6)", "dsgd", 4, 'file("~/edges.csv")')
+
+
 @pytest.mark.parametrize("release", ["4b9d885", "4edfb115"])
 @pytest.mark.parametrize("name", ["muloco-compressor", "diloco-gradient-work"])
 def test_a_retired_method_continues_twice_but_starts_no_new_run(stored, release, name):

@@ -362,6 +362,7 @@ def list_special_runs():
             "optimizer": "AdamW(lr=0.01)",
         },
     )
+    yield "ambiguous-edges", {"algorithm": "dsgd", "topology": 'file("~/edges.csv")'}
     yield "data-file", {"task": 'logistic("~/samples.svm", batch=4)', "algorithm": "pure"}
     real = {"engine": "zmq", "pace": 0.002, "fleet": {"workers": 2, "speeds": "1..2"}}
     yield "zmq", local | real
@@ -592,6 +593,7 @@ def main(only):
     Path("model.py").write_text(MODEL)
     rows = [f"{i % 2} 1:{i % 2 + i / 50} 2:{i % 3} 3:1\n" for i in range(24)]
     Path("samples.svm").write_text("".join(rows))
+    Path("edges.csv").write_text("0,1\n1,0\n1,2\n2,3\n3,0\n")  # only one edge goes both ways
     lines = [f"{json.dumps(name)}: {json.dumps(run)}" for name, run in store_runs(only).items()]
     Path("expected.json").write_text("{\n" + ",\n".join(lines) + "\n}\n")
     for name in ADAMW_PEERS:
