@@ -132,16 +132,6 @@ def lock_descriptor(descriptor: int, *, wait: bool) -> None:
     fcntl.flock(descriptor, fcntl.LOCK_EX if wait else fcntl.LOCK_EX | fcntl.LOCK_NB)
 
 
-@contextmanager
-def lock_open_file(file: IO[bytes]) -> Iterator[None]:
-    """Keep other processes out of the block, also forked ones. A kill releases the lock."""
-    fcntl.lockf(file, fcntl.LOCK_EX)
-    try:
-        yield
-    finally:
-        fcntl.lockf(file, fcntl.LOCK_UN)
-
-
 def read_core_wait_s() -> float:
     """Return for how long the main thread has waited for a core; 0 if the system does not tell."""
     try:

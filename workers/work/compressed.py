@@ -42,7 +42,7 @@ from offbeat.workers.work.contract import (
     updated,
 )
 
-__all__ = ["Compressed", "RoundedInTransit", "compressed"]
+__all__ = ["Compressed", "compressed"]
 
 # Keys in the workers' state.
 SENT = "sent"  # h, which the worker and the server both hold
@@ -250,15 +250,6 @@ class Compressed(Work):
         )
         update, new_h = self.feedback.receive(h[None], c[None], jobs)
         return as_declared(update[0]), as_declared(new_h)
-
-
-class RoundedInTransit(Compressed):
-    """Same as ``Compressed``; kept for programs that import it. The runtime does not use it."""
-
-    @staticmethod
-    def of(work: Work) -> Work:
-        """Return ``work`` unchanged: updates are always quantised before they are sent."""
-        return work
 
 
 WHOLE = identity()

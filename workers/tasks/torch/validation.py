@@ -343,11 +343,6 @@ def mixes_samples(trial: Trial) -> bool:
     )
 
 
-def check_test_set(trial: Trial) -> None:
-    """Check that the model and the loss accept a batch of the test set."""
-    check_evaluation_set(trial, "test")
-
-
 def check_augmentation(trial: Trial, augment: Callable[[Batch], Batch]) -> None:
     """Check that augmentation gives the same batch twice, and one that the model accepts."""
     model = trial.model
