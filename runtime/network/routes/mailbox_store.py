@@ -18,8 +18,10 @@ object.
 """
 
 import hashlib
+import os
 import re
 import secrets
+import stat
 import time
 from collections import Counter
 from contextlib import suppress
@@ -149,8 +151,13 @@ class Letters:
         return bool(self._due)
 
     def _make_folder(self, path: str) -> None:
+        """Create a folder for this user alone, or for the group if it may write to the mailbox."""
         with suppress(FileExistsError):
-            self._fs.mkdir(path, create_parents=False)
+            if "file" not in self._fs.protocol:
+                self._fs.mkdir(path, create_parents=False)
+                return
+            is_for_group = path != self._root and os.stat(self._root).st_mode & stat.S_IWGRP
+            os.mkdir(path, 0o770 if is_for_group else 0o700)
 
     def forget(self) -> None:
         """Discard the files that are waiting to be written."""

@@ -325,3 +325,14 @@ def test_the_thread_can_see_the_close_before_it_is_woken(tmp_path, monkeypatch):
     monkeypatch.setattr("threading.excepthook", raised.append)
     end.close()
     assert raised == []
+
+
+@pytest.mark.parametrize(("root_mode", "expected"), [(0o755, 0o700), (0o777, 0o770)])
+def test_other_users_cannot_enter_an_inbox(tmp_path, root_mode, expected):
+    tmp_path.chmod(root_mode)
+    umask = os.umask(0)
+    try:
+        Letters(str(tmp_path)).write({"0" * 16: [(b"a", [b"the model"])]})
+    finally:
+        os.umask(umask)
+    assert (tmp_path / ("0" * 16)).stat().st_mode & 0o777 == expected
