@@ -94,8 +94,8 @@ Storage = Annotated[
 TokenAuth = Annotated[
     bool,
     typer.Option(
-        "--token-auth",
-        help="Turn on Ray's token authentication (KubeRay 1.6); always on from Ray 2.61.",
+        "--token-auth/--no-token-auth",
+        help="Require Ray's token (KubeRay 1.6); always on from Ray 2.61.",
     ),
 ]
 Grace = Annotated[
@@ -193,7 +193,7 @@ class KubeRayOptions(OutputOptions, ExperimentOptions, ServerMemoryOption, total
     script_args: Annotated[ScriptArguments, Default(ADDRESS)]
     nproc_per_node: Annotated[Processes, Default(1)]
     grace_s: Annotated[Grace, Default(None)]
-    token_auth: Annotated[TokenAuth, Default(False)]
+    token_auth: Annotated[TokenAuth, Default(True)]
 
 
 def _add_recipe(command: Command) -> Command:

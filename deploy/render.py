@@ -346,7 +346,7 @@ def kuberay(
     cpus: float = DEFAULT_CPUS,
     memory: str = "",
     storage: str = DEFAULT_STORAGE,
-    token_auth: bool = False,
+    token_auth: bool = True,
 ) -> Files:
     """Return a RayJob manifest and a Dockerfile. Ray uses the cluster's network, without keys.
 
@@ -362,7 +362,10 @@ def kuberay(
     """
     ray = version("ray")
     if token_auth and _read_release("ray") < FIRST_RAY_WITH_TOKENS:
-        raise ConfigError(f"--token-auth needs Ray 2.52 or newer, not {ray}. Upgrade it here.")
+        raise ConfigError(
+            f"--token-auth needs Ray 2.52 or newer, not {ray}. Upgrade it here, or pass "
+            "--no-token-auth, with which any pod can run code on the cluster."
+        )
     values = _make_container_values(plan, image) | _check_resources(plan, cpus, memory, storage)
     if plan.launch_options:  # KubeRay rounds a pod's CPUs up, and a machine takes them all
         options = "--out", f"/run-folder/{plan.name}", "--grace-s", str(values["grace_s"])
