@@ -153,11 +153,11 @@ class Letters:
     def _make_folder(self, path: str) -> None:
         """Create a folder for this user alone, or for the group if it may write to the mailbox."""
         with suppress(FileExistsError):
-            if "file" not in self._fs.protocol:
-                self._fs.mkdir(path, create_parents=False)
-                return
-            is_for_group = path != self._root and os.stat(self._root).st_mode & stat.S_IWGRP
-            os.mkdir(path, 0o770 if is_for_group else 0o700)
+            self._fs.mkdir(path, create_parents=False)
+            if "file" in self._fs.protocol:
+                is_for_group = path != self._root and os.stat(self._root).st_mode & stat.S_IWGRP
+                with suppress(PermissionError):  # a file system without modes
+                    os.chmod(path, os.stat(path).st_mode & ~(0o007 if is_for_group else 0o077))
 
     def forget(self) -> None:
         """Discard the files that are waiting to be written."""
