@@ -119,7 +119,10 @@ def test_a_ray_job_launches_the_script_with_one_machine_in_each_pod(monkeypatch)
     assert group["template"]["spec"]["containers"][0]["resources"]["limits"]["nvidia.com/gpu"] == 2
     assert "ray[default]" in (out / "wheels" / "requirements.txt").read_text()
     assert job["spec"]["rayClusterSpec"]["authOptions"] == {"mode": "token"}
-    assert "authOptions" not in (deploy("kuberay", "--no-token-auth") / "rayjob.yaml").read_text()
+    assert (
+        "authOptions"
+        not in (deploy("kuberay", "--no-token-auth", "--overwrite") / "rayjob.yaml").read_text()
+    )
 
 
 def test_a_ray_job_retries_in_the_same_folder_and_can_require_a_token():
