@@ -9,17 +9,15 @@ from itertools import islice
 from pathlib import Path
 
 from offbeat.core.errors import ConfigError
-from offbeat.runtime.launch.fleet.shipping import CACHE, MARKERS, SECRET
+from offbeat.runtime.launch.fleet.shipping import CACHE, CONFIG_SUFFIXES, MARKERS, SECRET, is_secret
 
 __all__: list[str] = []
 
 CODE_SUFFIXES = {".py", ".so"}
-CONFIG_SUFFIXES = {".yaml", ".yml", ".json", ".jsonnet", ".toml", ".ini", ".cfg", ".conf", ".gin"}
 CONFIG_FOLDERS = ("conf", "config", "configs", "cfg")
 MAX_CONFIG_BYTES = 10**6  # a larger file is data
 MAX_DATA_BYTES = 10**8  # of one file or folder that the script names
 MAX_DATA_FILES = 2000
-CREDENTIALS = re.compile(r"secret|credential|password|service.?account|(\b|_)(token|keys?)$", re.I)
 # A TOML file with such a line is for offbeat or pip, and not for the script.
 TOOL_SETTINGS = re.compile(rb"^(\[\[hosts\]\]|\[build-system\]|\[tool\.|(work|script) = )", re.M)
 
@@ -32,6 +30,7 @@ class ScriptFiles:
 
     Attributes:
         paths: The files, and the folders that have to exist.
+        guessed: The files among those that only lie where configuration usually is.
 
     Raises:
         ConfigError: A file cannot be read, or the script is not valid Python.
@@ -39,6 +38,7 @@ class ScriptFiles:
 
     def __init__(self, script: Path, root: Path, arguments: Sequence[str], with_data: bool) -> None:
         self.paths: set[Path] = set()
+        self.guessed: set[Path] = set()
         self._left_out: dict[Path, str] = {}  # with the reason
         self._script = script
         self._root = root
@@ -60,14 +60,20 @@ class ScriptFiles:
             self._add_file(self._script)
         elif self._with_data:
             self._unread.append(self._script)
+        for argument in arguments:
+            for word in {argument, argument.rpartition("=")[2], *_split_words(argument)}:
+                self._follow_word(word, self._root)
+        self._read_files()
+        named = set(self.paths)
         for folder in self._folders:
             for path in filter(_is_configuration, folder.iterdir()):
                 self._add_file(path)
             for name in CONFIG_FOLDERS:
                 self._add_package(folder / name)
-        for argument in arguments:
-            for word in {argument, argument.rpartition("=")[2], *_split_words(argument)}:
-                self._follow_word(word, self._root)
+        self.guessed = self.paths - named
+        self._read_files()
+
+    def _read_files(self) -> None:
         while self._unread:
             path = self._unread.pop()
             if path.suffix == ".py":
@@ -77,7 +83,7 @@ class ScriptFiles:
                     self._follow_word(word, path.parent)
 
     def _add_file(self, path: Path) -> None:
-        if path.suffix in CONFIG_SUFFIXES and CREDENTIALS.search(path.stem):
+        if is_secret(path):
             self._left_out[path] = "its name suggests credentials"
         elif path not in self.paths:
             self.paths.add(path)

@@ -109,10 +109,12 @@ class Project:
         outside = []
         for folder in dict.fromkeys([request.root, self.workdir]):
             found = ScriptFiles(self.script, folder, words, with_data=True)
-            files.add_needed(found.paths)
+            # A project's own listing has all guessed files that are not ignored.
+            files.add_needed(found.paths if is_home(folder) else found.paths - found.guessed)
             outside = found.list_outside_paths()  # only those from the working directory count
         for path in map(Path.resolve, list_method_files(request.forwarded)):
-            files.add_needed(ScriptFiles(path, path.parent, (), with_data=True).paths)
+            found = ScriptFiles(path, path.parent, (), with_data=True)
+            files.add_needed(found.paths - found.guessed)
             if path not in files.listing:
                 raise ConfigError(
                     f"--exclude: it leaves out the method {path}. Use another pattern."

@@ -11,8 +11,7 @@ from pathlib import Path
 from pathspec import GitIgnoreSpec
 
 from offbeat.core.errors import ConfigError
-from offbeat.deploy.script_files import CONFIG_SUFFIXES, CREDENTIALS
-from offbeat.runtime.launch.fleet.shipping import CACHE, MARKERS, SECRET
+from offbeat.runtime.launch.fleet.shipping import CACHE, MARKERS, SECRET, is_secret
 
 __all__: list[str] = []
 
@@ -20,8 +19,6 @@ MAX_FILE_BYTES = 10**8
 MAX_FOLDER_BYTES = 5 * 10**8
 MAX_FOLDER_FILES = 50_000
 MAX_NAMED = 8  # paths in one note
-SECRET_SUFFIXES = {".env", ".key", ".p12", ".pem", ".pfx", ".ppk"}
-SSH_KEY = re.compile(r"id_(rsa|dsa|ecdsa|ed25519)")
 # Nobody expects these on a host, so no note names them.
 TOOL_FILES = re.compile(r"\.(git.*|.*_cache|idea|vscode|DS_Store|venv)|.*\.(egg-info|pyc)")
 
@@ -52,15 +49,6 @@ def find_project_root(folder: Path) -> Path:
 def is_home(folder: Path) -> bool:
     """Return whether ``folder`` is the user's home folder, or holds it."""
     return Path.home().resolve().is_relative_to(folder)
-
-
-def _is_secret(entry: os.DirEntry[str]) -> bool:
-    stem, suffix = os.path.splitext(entry.name)
-    if entry.is_dir():  # a package of that name is code
-        return stem in ("secrets", "credentials") and not any(Path(entry).glob("*.py"))
-    if suffix in SECRET_SUFFIXES or SSH_KEY.match(stem):
-        return True
-    return (suffix in CONFIG_SUFFIXES or suffix in ("", ".txt")) and bool(CREDENTIALS.search(stem))
 
 
 def _read_rules(path: Path, folder: Path) -> Rules:
@@ -213,7 +201,7 @@ class ProjectFiles:
     ) -> str:
         if entry.name.startswith("."):
             return HIDDEN
-        if _is_secret(entry):
+        if is_secret(Path(entry)):
             return PRIVATE
         if rules and entry.path not in self._tracked and _is_ignored(entry, rules):
             return IGNORED

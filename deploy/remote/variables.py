@@ -8,7 +8,8 @@ from collections.abc import Collection, Mapping, Sequence
 from offbeat.core.errors import ConfigError
 from offbeat.deploy.logins import Login
 from offbeat.deploy.remote.project_files import Listing
-from offbeat.deploy.script_files import CONFIG_SUFFIXES, MAX_CONFIG_BYTES
+from offbeat.deploy.script_files import MAX_CONFIG_BYTES
+from offbeat.runtime.launch.fleet.shipping import CONFIG_SUFFIXES
 
 __all__: list[str] = []
 

@@ -52,6 +52,13 @@ def test_the_copy_is_what_git_does_not_ignore(newline):
     assert "excludes them: #x, build, top.txt, a/b/c/deep, a/x.log." in project.notes[0]
 
 
+def test_ignored_configuration_is_copied_only_if_the_script_names_it():
+    write(["kaggle.json", "config/local.yaml", "named.yaml", "given.json", "plain.yaml"])
+    write({"train.py": "open('named.yaml')", ".gitignore": "*.json\nlocal.yaml\nnamed.yaml"})
+    copied = list_files(collect("--settings=given.json"))
+    assert copied == ["given.json", "named.yaml", "plain.yaml", "train.py"]
+
+
 def test_a_methods_file_and_its_imports_are_copied_wherever_they_are(root):
     rule = root.parent / "rules" / "rule.py"
     write(

@@ -1,11 +1,13 @@
 """The files that a machine on another host needs: the script's folder, and its keys."""
 
 import os
+import re
 import tempfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 
 from offbeat.core.errors import ConfigError
+from offbeat.core.logs import log
 from offbeat.runtime.network.transport import keys
 
 MAX_SHIPPED_BYTES = 500 * 10**6
@@ -14,10 +16,23 @@ IGNORE_FILE = ".rayignore"
 CACHE = "__pycache__"
 # A folder with one of these is a virtual environment or the folder of a run or a study.
 MARKERS = ("pyvenv.cfg", "conda-meta", "driver.lock", "script.lock", "server.lock", "cells.jsonl")
+SECRET_SUFFIXES = {".env", ".key", ".p12", ".pem", ".pfx", ".ppk"}
+SSH_KEY = re.compile(r"id_(rsa|dsa|ecdsa|ed25519)")
+CONFIG_SUFFIXES = {".yaml", ".yml", ".json", ".jsonnet", ".toml", ".ini", ".cfg", ".conf", ".gin"}
+CREDENTIALS = re.compile(r"secret|credential|password|service.?account|(\b|_)(token|keys?)$", re.I)
 
 # The contents and the mode, by relative path. An empty folder has None for its contents.
 Files = Mapping[str, tuple[bytes | None, int]]
 IsIgnored = Callable[[Path], bool]
+
+
+def is_secret(path: Path) -> bool:
+    """Return whether the name of a file or a folder suggests keys or credentials."""
+    if path.is_dir():  # a package of that name is code
+        return path.stem in ("secrets", "credentials") and not any(path.glob("*.py"))
+    if path.suffix in SECRET_SUFFIXES or SSH_KEY.match(path.stem):
+        return True
+    return path.suffix in {*CONFIG_SUFFIXES, "", ".txt"} and bool(CREDENTIALS.search(path.stem))
 
 
 def pack_script_folder(script: Path, folder: Path | None = None) -> Files:
@@ -65,7 +80,9 @@ def _walk_folder(folder: Path, tests: Sequence[IsIgnored]) -> Iterator[Path]:
             continue
         if any(is_ignored(path) for is_ignored in tests):
             continue
-        if path.is_file():
+        if is_secret(path):
+            log.warning("%s is not copied to Ray's nodes, since its name suggests a secret.", path)
+        elif path.is_file():
             yield path
         elif path.is_dir() and not any((path / name).exists() for name in MARKERS):
             if any(path.samefile(parent) for parent in path.parents):  # a link makes a cycle

@@ -341,6 +341,8 @@ def test_only_code_and_data_are_shipped(tmp_path, monkeypatch):
     for name in "data/a.csv", ".env", "venv/pyvenv.cfg", "runs/a/driver.lock", "keys/a.key_secret":
         (script.parent / name).parent.mkdir(parents=True, exist_ok=True)
         (script.parent / name).write_bytes(bytes(10_000))
+    for name in "id_rsa", "credentials.json", "data/server.pem", "prod.env", "hf_token.txt":
+        (script.parent / name).write_text("made up")
     (script.parent / "data" / "cycle").symlink_to(script.parent)
     assert sorted(shipping.pack_script_folder(script)) == [
         "data/a.csv",
