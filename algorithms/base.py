@@ -42,7 +42,7 @@ ALGORITHMS = Registry(
     # Tuned with AdamW; see docs/choosing-a-method.md.
     presets={
         "dylu-tuned": Spec("dylu", {"lr": 1.0, "momentum": 0.3, "grace_s": 0.0}),
-        "motef-tuned": Spec("motef", {"gamma": 0.5}),
+        "motef-tuned": Spec("motef-auto", {"compressor": "topk(0.1)"}),
     },
     # Related methods, which differ in a detail or need an option: suggested, never substituted.
     elsewhere={

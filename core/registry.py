@@ -11,7 +11,7 @@ import inspect
 import os
 import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from glob import glob, has_magic
 from importlib.metadata import EntryPoint, entry_points
 from itertools import chain, repeat
@@ -113,10 +113,11 @@ class Unset(str):
 
 @dataclass(frozen=True)
 class Spec:
-    """The registered name and the options that an object was built from."""
+    """The registered name and the options that an object was built from, and those ``given``."""
 
     name: str
     options: Mapping[str, Any]
+    given: frozenset[str] = field(default=frozenset(), compare=False, repr=False)
 
     def portable(self) -> bool:
         """Return whether TOML can store it: numbers, strings, booleans, and lists or tables."""
@@ -342,8 +343,9 @@ class Registry:
             args, kwargs = convert(args, kwargs)
             part = checked(*args, **kwargs)
             bound = signature.bind(*args, **kwargs)
+            given = frozenset(bound.arguments)
             bound.apply_defaults()
-            part.spec = Spec(name, dict(bound.arguments))
+            part.spec = Spec(name, dict(bound.arguments), given)
             return part
 
         marks = {k: _find_marker(p.annotation) for k, p in signature.parameters.items()}

@@ -19,18 +19,18 @@ from offbeat.runtime.cli.commands import LISTS
 ROOT = Path(__file__).parent.parent
 # Interfaces, shared mechanisms and textbook tasks. Any other module in these packages is a paper's.
 SHARED = {
-    "algorithms": "base",
+    "algorithms": "presets base",
     "algorithms.compression": "arrays coding compiled contract halves identity kernels sparse",
     "algorithms.gossip": "contract ddp_hooks",
     "algorithms.server": "arithmetic cohorts contract forecast method outer",
-    "workers.feedback": "contract",
+    "workers.feedback": "contract scaled",
     "workers.probes": "contract",
     "workers.tasks": "batch_window contract empirical external isolation least_squares locking "
     "logistic newton passes quadratic shards side_by_side views",
     "workers.work": "balanced batching compressed configured contract costless device_state epochs "
     "mean_optimizer steps torch_steps wrapper",
-    "workers.work.optimizers": "builtin contract custom factories momentum momentum_probe "
-    "master_weights pending_sample spread_momentum step_length torch_optim torch_state",
+    "workers.work.optimizers": "builtin contract custom factories moments momentum trial_steps "
+    "master_weights pending_sample short_steps step_length torch_optim torch_state",
 }
 PAPERS = {
     f"offbeat.{package}.{path.stem}"
@@ -42,6 +42,9 @@ OWN_MODULES = {
     "shuffled": {"offbeat.algorithms.server.asgrad"},
     "delayed-nesterov": {"offbeat.algorithms.server.local_sgd"},
     "motef": {"offbeat.algorithms.gossip.motef", "offbeat.algorithms.compression.topk"},
+}
+PRESET_MODULES = {
+    "delayed-nesterov": {"offbeat.algorithms.server.nesterov_auto"},
 }
 TORCH_TASK = """
 import torch, offbeat
@@ -77,7 +80,10 @@ def test_a_core_method_imports_no_other_paper(method, kind, tmp_path):
     """
     log = run_python(code, tmp_path, PYTHONVERBOSE="1").stderr
     imported = {*re.findall(r"import '([\w.]+)'", log)}
-    assert imported & PAPERS == OWN_MODULES[method]
+    expected = OWN_MODULES[method]
+    if kind == "real":  # with an optimiser, it has its preset's rules
+        expected = expected | PRESET_MODULES.get(method, set())
+    assert imported & PAPERS == expected
     assert ("torch" in imported) == (kind == "real")
 
 

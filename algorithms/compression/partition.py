@@ -401,10 +401,15 @@ class PartReducer(Stateful):
                 self._decode_compiled(kernels, rows, scales, blocks, out[run], adds=False)
         else:
             self._decode_pieces(rows, scales, out)
-        if isinstance(self._format, ScaledRows):
-            pieces = self._list_pieces(rows, len(rows))
-            self._scales = self._format.advance_scales(scales, rows, pieces)
+        self.advance_scales(rows)
         return typing.cast(Array, out)
+
+    def advance_scales(self, gathered: Array) -> None:
+        """Update the scales as decoding these bytes does, if the partition has any."""
+        if isinstance(self._format, ScaledRows):
+            rows = gathered.reshape(-1, self._format.nbytes)
+            pieces = self._list_pieces(rows, len(rows))
+            self._scales = self._format.advance_scales(self._place_scales(rows), rows, pieces)
 
     def _decode_compiled(
         self,

@@ -286,6 +286,10 @@ class Gossip(ABC):
             return topology
         return Topology(topology.n, lambda k: sparse.eye_array(topology.n, format="csr"))
 
+    def _fit_to_model(self, topology: Topology, d: int) -> "Gossip":
+        """Return the method with the settings that it derives for ``d`` parameters on a graph."""
+        return self
+
     def setup(self, topology: Topology, task: TaskView) -> None:  # noqa: B027 - optional hook
         """Called before a run starts, to compute constants that depend on the graph or the task."""
 

@@ -22,6 +22,10 @@ Adam divides V by V's own root mean square, and under DistributedDataParallel it
 that of the mean gradient, about sqrt(|V|^2 + |g - M|^2 / n). "motef-auto" measures the ratio of the
 two on each worker, and multiplies the rate by it.
 
+A public copy lags by about 1 / alpha rounds if a message has a share alpha of the entries, and the
+mixing oscillates unless it is that slow. So gamma is at most alpha, unless it is given. Plain signs
+let the large entries of a block lag likewise, most of all on a directed or changing graph.
+
 The theory assumes a symmetric W. Otherwise the fixed point is the same, but it may be unstable.
 Without compression, for f = L/2 |x|^2 and an eigenvalue l of W, disagreement evolves like z^k with
 
@@ -36,23 +40,26 @@ Compression, ICLR 2025 (arXiv:2405.20114); Zhao et al., BEER, NeurIPS 2022 (arXi
 The form of MoTEF-VR is UNVERIFIED against the paper's text, which describes it as STORM-type.
 """
 
-import math
 import re
+from copy import copy
+from dataclasses import replace
 from typing import Literal
 
 from numpy.typing import NDArray
 
-from offbeat.algorithms.base import ALGORITHMS, get_method_name
+from offbeat.algorithms.base import ALGORITHMS
 from offbeat.algorithms.compression import Compressor
 from offbeat.algorithms.compression.contract import made
 from offbeat.algorithms.gossip.contract import ELEMENTWISE, Channel, Node, Tracking
 from offbeat.core.registry import Positive, Share
+from offbeat.topologies import Topology
 
 __all__ = ["MoTEF", "MoTEFVR", "beer", "motef", "motef_auto", "motef_vr"]
 
 TYPICAL_SIZE = 10**6  # of a model
-# Of gamma over the share of entries that are sent. On a quadratic, 2 converges and 5 diverges.
-SAFE_GAMMA_RATIO, RISKY_GAMMA_RATIO = 2, 3.5
+# These were found on quadratics whose entries have very unequal sizes.
+RISKY_GAMMA_RATIO = 2  # to the derived gamma; above it, some graph diverges
+SIGNS_GAMMA, CAUTIOUS_SIGNS_GAMMA = 0.1, 2**-6
 
 
 class MoTEF(Tracking):
@@ -64,6 +71,7 @@ class MoTEF(Tracking):
     _read_in_tell = ("v",)
     _carried_fields = ("m",)
     _may_sum_copies = True
+    _warnings: tuple[str, ...] = ()
 
     def __init__(self, lr: float, gamma: float, lam: float, compressor: str | Compressor) -> None:
         channels = {"x": Channel(gain=gamma), "v": Channel(gain=gamma, conserved=True)}
@@ -72,23 +80,28 @@ class MoTEF(Tracking):
         self.gamma = gamma
         self.lam = lam
 
+    def _fit_to_model(self, topology: Topology, d: int) -> "MoTEF":
+        """Return the method with a gamma that is stable, unless the user has given one."""
+        spec, limit = self.spec, find_gamma_limit(self.compressor, d, topology)
+        if spec is None or self.gamma <= limit or self._exchanges_in_pairs:  # pairs do not lag
+            return self
+        fitted = copy(self)
+        if "gamma" not in spec.given or spec.options["gamma"] is None:
+            fitted.gamma = limit
+            fitted.channels = {key: replace(one, gain=limit) for key, one in self.channels.items()}
+            if spec.options.get("gamma") is not None:  # a run folder spells out that default
+                fitted.spec = replace(spec, options={**spec.options, "gamma": limit})
+        elif self.gamma > RISKY_GAMMA_RATIO * limit:
+            fitted._warnings = (
+                f"{spec.name}: with {self.compressor}, gamma={self.gamma:g} can make the nodes "
+                f"drift apart in a long run. Leave gamma out to get {limit:.2g}, or use "
+                "compressor=rotated1.",
+            )
+        return fitted
+
     def list_mode_warnings(self, asynchronous: bool) -> list[str]:
-        """Warn of the compressors with which workers can drift apart after thousands of steps."""
-        name, compressor = get_method_name(self), str(self.compressor)
-        if re.search(r"\b(int1|scaled-sign)\b", compressor):
-            return [
-                f"{name}: {compressor} can make the nodes drift apart in a long run, because plain "
-                "signs lose the large entries of a block. Use compressor=rotated1, which also "
-                "sends one bit per entry."
-            ]
-        share = None if self._exchanges_in_pairs else _find_sent_share(self.compressor)
-        if share is not None and self.gamma > RISKY_GAMMA_RATIO * share:
-            safe_gamma = SAFE_GAMMA_RATIO * share
-            return [
-                f"{name}: with {compressor}, gamma={self.gamma:g} can make the nodes drift apart "
-                f"in a long run. Set gamma={safe_gamma:.2g}, or use compressor=rotated1."
-            ]
-        return []
+        """Warn of a given gamma with which workers can drift apart after thousands of steps."""
+        return list(self._warnings)
 
     def init(self, node: Node) -> NDArray:
         self._init_optimizer(node)
@@ -170,39 +183,40 @@ def motef_auto(
     gamma: Positive | None = None,
     compressor: str = "int4",
     rate: Literal["measured", "fixed"] | None = None,
+    lam: Share | None = None,
 ) -> MoTEF:
     """MoTEF with settings that follow from the optimiser and the compressor. Keep those of DDP.
 
     Args:
         lr: Learning rate, in a run without an optimiser.
-        gamma: Consensus step size. By default it is 1 with four bits or more, 0.5 with one bit or
-            a tenth of the entries, and 0.1 with less. In a long run with top-k or rand-k, set it
-            to at most twice their share of the entries.
+        gamma: Consensus step size. By default it is 1 with four bits or more, and 0.5 with
+            "rotated1". With top-k or rand-k it is their share of the entries.
         compressor: Spec string of a contractive compressor. "rotated1" sends one bit per entry.
         rate: With "measured", the factor of the optimiser's rate follows from the gradients. With
             "fixed", it is sqrt(lam / (2 - lam)) for Adam and its relatives, as in release 0.7. By
             default a new run measures it, and a stored run keeps its rule.
+        lam: Weight of the new gradient in the momentum. By default it is 1 minus the optimiser's
+            momentum, or 0.1.
     """
-    return AutoMoTEF(lr, gamma or choose_gamma(made(compressor)), 0.1, compressor)
-
-
-def _find_sent_share(compressor: Compressor) -> float | None:
-    """Return the share of the entries that top-k or rand-k sends, unless it is given a number."""
-    if not re.search(r"\b(topk|randk)\b", str(compressor)):
-        return None
-    share, share_of_larger = compressor.alpha(TYPICAL_SIZE), compressor.alpha(2 * TYPICAL_SIZE)
-    is_share = share and share_of_larger and math.isclose(share, share_of_larger, rel_tol=0.1)
-    return share if is_share else None
+    return AutoMoTEF(lr, gamma or choose_gamma(made(compressor)), lam or 0.1, compressor)
 
 
 def choose_gamma(compressor: Compressor) -> float:
-    """Return the consensus step size that suits the share of a vector that a message keeps."""
+    """Return the consensus step size that suits a compressor, before ``find_gamma_limit``."""
     alpha = compressor.alpha(TYPICAL_SIZE) or 0.0
-    if alpha > 0.5:
-        return 1.0
-    # int1 keeps the gamma of earlier releases, which suits its usual case and not its alpha.
-    is_signs = compressor.spec is not None and compressor.spec.name == "int1"
-    return 0.5 if alpha >= 0.1 or is_signs else 0.1
+    return 1.0 if alpha > 0.5 else 0.5 if alpha >= 0.1 else 0.1
+
+
+def find_gamma_limit(compressor: Compressor, d: int, topology: Topology) -> float:
+    """Return the largest stable gamma for ``d`` entries on a graph, if some entries can lag."""
+    limit = 1.0
+    if re.search(r"\b(int1|scaled-sign)\b", str(compressor)):
+        limit = (
+            SIGNS_GAMMA if topology.period == 1 and not topology.directed else CAUTIOUS_SIGNS_GAMMA
+        )
+    if re.search(r"\b(topk|randk|bernoulli)\b", str(compressor)):
+        limit = min(limit, compressor.alpha(d) or limit)
+    return limit
 
 
 @ALGORITHMS.register("motef-vr")

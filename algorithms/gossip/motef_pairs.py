@@ -72,12 +72,12 @@ def motef_pairs(
 
     Args:
         lr: Learning rate, in a run without an optimiser.
-        gamma: Consensus step size. By default it is 1 with "rotated1" and with four bits or more,
-            0.5 with a tenth of the entries, and 0.1 with less.
+        gamma: Consensus step size. By default it is 1 with "rotated1", "int1" and with four bits
+            or more, 0.5 with a tenth of the entries, and 0.1 with less.
         compressor: Spec string of a contractive compressor.
         rate: With "measured", the factor of the optimiser's rate follows from the gradients. With
             "fixed", it is sqrt(lam / (2 - lam)) for Adam and its relatives.
     """
     built = made(compressor)
-    keeps_half = (built.alpha(TYPICAL_SIZE) or 0.0) >= 0.5
+    keeps_half = (built.alpha(TYPICAL_SIZE) or 0.0) >= 0.5 or str(built).startswith("int1")
     return PairMoTEF(lr, gamma or (1.0 if keeps_half else choose_gamma(built)), 0.1, built)

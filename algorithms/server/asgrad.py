@@ -7,17 +7,19 @@ Islamov, Safaryan, Alistarh, AISTATS 2024 (arXiv:2310.20452). Every method of th
 They differ only in which worker gets the job that replaces the one just applied. A job carries the
 model from the moment it is *assigned*, and a busy worker queues it. With ``wait`` = b, results are
 applied as they arrive, and after b of them b new jobs are assigned with the same model.
-With a run's ``optimizer``, the server takes its step on g instead, which the theory does not cover.
+With a run's ``optimizer``, they step as ``asgrad`` does. With ``lr=1`` as well, that optimiser
+takes a whole step on each g. The theory covers neither.
 
 The authors' released simulator computes a reassigned job on the wrong worker's data, and never
 starts a job that was queued on a busy worker. We reproduce neither. Which of the waiting and
 shuffle-once variants the paper runs asynchronously is UNVERIFIED against its full text.
 """
 
+from collections.abc import Mapping
 from typing import Any, Literal
 
 from offbeat.algorithms.server.arithmetic import divide
-from offbeat.algorithms.server.contract import ALGORITHMS, Server, Update
+from offbeat.algorithms.server.contract import ALGORITHMS, Update
 from offbeat.algorithms.server.method import (
     Finisher,
     GradientMethod,
@@ -83,15 +85,53 @@ def shuffled(*, lr: Positive = 0.1, wait: PositiveInt = 1, compressor: str | Non
     return set_compressor(GradientMethod(Schedule(Permuted(), wait), [StepSize(lr)]), compressor)
 
 
-class AutoShuffled(GradientMethod):
-    """Steps on each of n gradients, where DistributedDataParallel steps on their mean."""
+class LookAheadMethod(GradientMethod):
+    """Takes DistributedDataParallel's step in n parts, and starts each job where that is going."""
 
-    def arrive(self, server: Server, update: Update) -> None:
-        g = update.payload
-        if not getattr(server, "has_optimizer", False):  # else the run divides that one's rate
-            g = divide(g, server.n)
-        self._step(server, update, g, self.rules)
-        self.schedule.arrived(server, update)
+    _spreads_steps = True
+    schedule: Schedule
+
+    def adopt_plan(self, paper: Any, options: Mapping[str, Any]) -> None:
+        """Assign the jobs as a ``paper``'s method of this family does."""
+        self.schedule = paper.schedule
+
+    def arrive(self, server: Any, update: Update) -> None:
+        if not getattr(server, "has_optimizer", False):  # so there is no momentum
+            self._step(server, update, divide(update.payload, server.n), self.rules)
+            self.schedule.arrived(server, update)
+            return
+        before = server.x
+        self._step(server, update, update.payload, self.rules)
+        self.schedule.arrived(server, update, server.extrapolate(before) if server.n > 1 else None)
+
+
+@ALGORITHMS.register("asgrad")
+def asgrad_preset(*, lr: Positive = 0.1, compressor: str | None = None) -> Method:
+    """``shuffled`` that keeps the optimiser's momentum. Keep the settings of DDP.
+
+    With n workers, and SGD, Adam, AdamW or RMSprop with the momentum b (its first beta) and the
+    second beta b2:
+
+        on each arrival   the optimiser steps with b^(1/n), b2^(1/n) and lr / n
+                          Adam, RMSprop: times the size of a gradient over that of the mean of n
+                          SGD, RMSprop: times (1 - b^(1/n)) / (1 - b)
+        a new job         starts from x + 2 b n (x - x_before)
+
+    Here x_before is the model before that step. The paper has neither momentum nor an optimiser,
+    and its jobs start from x. Momentum on late gradients oscillates, so a gradient is taken where
+    the model is heading, as DANA (Hakimi et al., 2019) does for SGD. The constants are our own,
+    and have no proof. Without momentum, nothing is extrapolated. A job that replaces a lost one
+    starts from x. With ``balance`` and shuffled data, a gradient counts as its samples do.
+    With bfloat16 weights no beta is raised above 63/64.
+
+    Any other optimiser, and one with step hooks or sparse updates, takes one step with its own
+    settings on the mean of each n gradients. A job then starts 2 b of those steps ahead.
+
+    Args:
+        lr: Learning rate of the mean of n gradients, in a run without an optimiser.
+        compressor: Compresses the gradients with error feedback, as "int8" and "int4" do.
+    """
+    return set_compressor(LookAheadMethod(Schedule(Permuted()), [StepSize(lr)]), compressor)
 
 
 @ALGORITHMS.register("shuffled-auto")
@@ -101,61 +141,14 @@ def shuffled_auto(
     compressor: str | None = None,
     rate: Literal["measured", "fixed"] | None = None,
 ) -> Method:
-    """``shuffled`` with settings that follow from the optimiser and n workers. Keep those of DDP.
-
-    The optimiser steps with 1 / n of its rate, and without momentum, for which the delays stand
-    in. SGD with a momentum of b gets 1 / (1 - b^2) times that rate. Adam and its relatives get
-    a further factor, which is how many times as large a gradient is as the mean of n.
-    ``asgrad`` keeps the momentum, and usually learns more from each sample.
+    """Another name for ``asgrad``.
 
     Args:
         lr: Learning rate of the mean of n gradients, in a run without an optimiser.
         compressor: Compresses the gradients with error feedback, as "int8" and "int4" do.
-        rate: With "measured", the further factor follows from the gradients. With "fixed", it is 1,
-            as in release 0.7. By default a new run measures it, and a stored run keeps its rule.
+        rate: With "fixed", Adam's rate gets no measured factor.
     """
-    return set_compressor(AutoShuffled(Schedule(Permuted()), [StepSize(lr)]), compressor)
-
-
-class LookAheadShuffled(AutoShuffled):
-    """Starts each job where the optimiser's momentum is taking the model."""
-
-    schedule: Schedule
-
-    def arrive(self, server: Any, update: Update) -> None:
-        if not getattr(server, "has_optimizer", False):  # so there is no momentum
-            super().arrive(server, update)
-            return
-        before = server.x
-        self._step(server, update, update.payload, self.rules)
-        worker = self.schedule.order.next(server, update.worker)
-        server.assign(worker, at=server.extrapolate(before))
-
-
-@ALGORITHMS.register("asgrad")
-def asgrad_preset(*, lr: Positive = 0.1, compressor: str | None = None) -> Method:
-    """``shuffled`` that keeps the optimiser's momentum. Keep the settings of DDP.
-
-    With n workers, and an optimiser with the momentum b (its first beta) and the second beta b2:
-
-        on each arrival   the optimiser steps with b^(1/n), b2^(1/n) and lr / n
-                          Adam and its relatives: times the measured factor of shuffled-auto
-                          SGD: times (1 - b^(1/n)) / (1 - b)
-        a new job         starts from x + 2 b n (x - x_before)
-
-    Here x_before is the model before that step. The paper has neither momentum nor an optimiser,
-    and its jobs start from x. Momentum on late gradients oscillates, so a gradient is taken where
-    the model is heading, as DANA (Hakimi et al., 2019) does for SGD. The constants are our own,
-    and have no proof. Without momentum, nothing is extrapolated. A job that replaces a lost one
-    starts from x. With ``balance`` and shuffled data, a gradient counts as its samples do.
-    Lion keeps b2 if that exceeds b^(1/n), NAdam has no schedule for b, and with bfloat16 weights no
-    beta is raised above 63/64.
-
-    Args:
-        lr: Learning rate of the mean of n gradients, in a run without an optimiser.
-        compressor: Compresses the gradients with error feedback, as "int8" and "int4" do.
-    """
-    return set_compressor(LookAheadShuffled(Schedule(Permuted()), [StepSize(lr)]), compressor)
+    return asgrad_preset(lr=lr, compressor=compressor)
 
 
 @ALGORITHMS.register("shuffle-once")

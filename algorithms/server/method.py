@@ -191,13 +191,14 @@ class Schedule(Plan):
             for worker in range(server.n):
                 server.assign(worker)
 
-    def arrived(self, server: Server, update: Update) -> None:
-        if self.wait == 1 and not self.synchronous:  # fast path for the common case
+    def arrived(self, server: Server, update: Update, at: NDArray | None = None) -> None:
+        """Assign the next jobs if they are due. They start ``at`` that model, or the server's."""
+        if self.wait == 1 and not self.synchronous and at is None:  # the common case
             server.assign(self.order.next(server, update.worker))
             return
         self.done.append(update.worker)
         if len(self.done) == self.wait or not server.outstanding:
-            self._assign_next_jobs(server)
+            self._assign_next_jobs(server, at)
 
     def lost(self, server: Server) -> None:
         if not server.outstanding and (self.done or self.synchronous):
@@ -209,11 +210,12 @@ class Schedule(Plan):
             for _ in range(lost):
                 server.assign(self.order.next(server, worker))
 
-    def _assign_next_jobs(self, server: Server) -> None:
+    def _assign_next_jobs(self, server: Server, at: NDArray | None = None) -> None:
         finishers = [0] * (self.wait or 0) if self.synchronous else self.done
         self.done = []
+        start: dict[str, Any] = {} if at is None else {"at": at}
         for worker in finishers:
-            server.assign(self.order.next(server, worker))
+            server.assign(self.order.next(server, worker), **start)
 
 
 class Method(Algorithm):

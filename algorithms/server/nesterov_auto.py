@@ -5,9 +5,9 @@ of 0.9 lengthen the local steps sevenfold, which a rate that was tuned for Distr
 does not bear. Here the outer rate is 1, and the momentum lengthens them by n^(1/6) for n workers,
 or by n^(1/3) for SGD. These rules are ours, and were chosen on two small problems with n = 8.
 
-If the workers have different data, their local steps drift apart. ``correct_drift`` adds the
-control variates of SCAFFOLD (Karimireddy et al., 2020, arXiv:1910.06378) to the gradients, before
-the local optimiser sees them:
+If the workers have different data, their local steps drift apart. So unless the data are known to
+be shared, the method adds the control variates of SCAFFOLD (Karimireddy et al., 2020,
+arXiv:1910.06378) to the gradients, before the local optimiser sees them:
 
     a local step of worker i uses   g + c - c_i,   where c is the mean of all c_i
     after its job                   c_i <- (c_i + the job's mean g) / 2
@@ -17,7 +17,10 @@ SGD. And it replaces c_i, where averaging reduces the noise of a short job's gra
 With SGD the corrected method has no outer momentum, with which it trained worse.
 """
 
-from dataclasses import dataclass, field
+from collections.abc import Mapping
+from copy import deepcopy
+from dataclasses import dataclass, field, fields
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -50,6 +53,38 @@ class AutoDelayed(Delayed):
 
     default_local_steps = 8  # of the fastest worker
     default_work = work_with_optimizer = f"local-steps(steps={default_local_steps})"
+    control_blend = CONTROL_BLEND
+    schedule: Windows
+
+    def adopt_plan(self, paper: Any, options: Mapping[str, Any]) -> None:
+        """Take the windows and the buffer of a ``paper``'s method, which got these ``options``."""
+        plan: Windows = paper.schedule
+        plan.local = (
+            PatientLocalUpdates(options.get("seconds")) if options.get("dylu", True) else None
+        )
+        self.schedule, self.any_shard, self.rules[0] = plan, plan.any_shard, paper.rules[0]
+
+    @property
+    def follows_data(self) -> bool:
+        """Whether it corrects the drift if the workers have their own data, and not otherwise."""
+        is_decided = self.spec is not None and self.spec.options.get("correct_drift") is not None
+        return not (is_decided or self.corrects_drift or self.any_shard)
+
+    def add_correction(self) -> "CorrectedDelayed":
+        """Return a new method with these settings and this spec, which corrects the drift."""
+        plan = CorrectedWindows(
+            **{one.name: vars(self.schedule)[one.name] for one in fields(Windows)}
+        )
+        plan.local = plan.local and TolerantLocalUpdates(plan.local.known)
+        method = CorrectedDelayed.__new__(CorrectedDelayed)
+        vars(method).update(deepcopy(vars(self)), schedule=plan)
+        return method
+
+    def find_corrected_momentum(self, is_sgd: bool) -> float:
+        """Return the outer momentum once the drift is corrected, after ``fit_momentum``."""
+        rule = self.rules[0]
+        assert isinstance(rule, DelayedNesterov)
+        return 0.0 if is_sgd else rule.beta
 
     def fit_momentum(self, workers: int, is_sgd: bool) -> float:
         """Set and return the outer momentum for so many ``workers`` and their local optimiser."""
@@ -115,7 +150,6 @@ class CorrectedDelayed(AutoDelayed):
     """The method with ``correct_drift``. A result has the update, and then a mean gradient."""
 
     corrects_drift = own_data = True
-    control_blend = CONTROL_BLEND
     schedule: CorrectedWindows
 
     def fit_momentum(self, workers: int, is_sgd: bool) -> float:
@@ -123,7 +157,8 @@ class CorrectedDelayed(AutoDelayed):
 
     def fit_to_balance(self) -> None:
         """Leave DyLU only the differences in speed that dividing a step cannot remove."""
-        self.schedule.local = TolerantLocalUpdates(tolerance=BALANCED_TOLERANCE)
+        if (local := self.schedule.local) is not None:
+            self.schedule.local = TolerantLocalUpdates(local.known, tolerance=BALANCED_TOLERANCE)
 
     def arrive(self, server: Server, update: Update) -> None:
         delta, gradient = update.payload.reshape(2, -1)
@@ -151,7 +186,8 @@ def delayed_nesterov_auto(
         lr: Outer learning rate.
         compressor: Compresses the updates with error feedback, as "int8" and "int4" do.
         correct_drift: Correct each local gradient for the difference between its worker's data and
-            all data. That doubles the messages. Use it with ``balance="micro-batches"``.
+            all data, which doubles the messages. By default it does so unless the data are known
+            to be shared. With true, a script can also use ``balance="micro-batches"``.
     """
     rule = DelayedNesterov(0.0, None)
     if correct_drift:

@@ -28,5 +28,5 @@ These methods are trained, and their learning rates are tuned:
 * "dsgd", and "choco" with the top 10%, on "one-peer-exponential". Trials choose overlap, or gamma.
 * "motef-pairs", and "motef-auto" on "one-peer-exponential". Trials choose between them, and one or
   four bits for the latter.
-* "pure" with less momentum, and "asgrad". Trials choose ``balance`` for the latter.
+* "pure" and "asgrad". Trials choose ``balance`` for the latter.
 """

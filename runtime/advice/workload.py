@@ -23,7 +23,6 @@ from offbeat.runtime.experiment.exchange_paths import Deployment
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.fitting import Method, get_own_topology, needs_topology
 from offbeat.runtime.experiment.loading import KEYS, from_table
-from offbeat.runtime.experiment.momentum import find_step_changes, suggest_momentum
 from offbeat.runtime.experiment.training import (
     find_optimizer_use,
     has_gradient_rounds,
@@ -255,10 +254,6 @@ class Workload:
             table["work"] = f"local-steps(steps={setting.local_steps})"
         optimizer = self.optimizer
         rate = setting.rate
-        # It takes a step for each worker, and the delays act as momentum. A preset knows that.
-        if steps_on_server and not find_step_changes(method, workers):
-            optimizer = _limit_momentum(optimizer, suggest_momentum(workers))
-            rate /= workers
         table["optimizer"] = _scale_rates(optimizer, rate)
         if self.scheduler is not None:
             stretch = steps / self.steps
@@ -344,17 +339,6 @@ def _scale_rates(table: Table, factor: float) -> Table:
     if "groups" in table:
         scaled["groups"] = [_scale_rates(group, factor) for group in table["groups"]]
     return scaled
-
-
-def _limit_momentum(optimizer: Table, limit: float) -> Table:
-    limited = dict(optimizer)
-    if "betas" in optimizer:
-        limited["betas"] = [min(limit, optimizer["betas"][0]), *optimizer["betas"][1:]]
-    if "momentum" in optimizer:
-        limited["momentum"] = min(limit, optimizer["momentum"])
-        if not limited["momentum"]:
-            limited.pop("nesterov", None)
-    return limited
 
 
 def _stretch(scheduler: Table, factor: float) -> Table:

@@ -49,6 +49,7 @@ from offbeat.runtime.experiment.run_length import RunEnd
 from offbeat.runtime.experiment.settings import DEFAULT_STEPS, Evaluate, Record, Stop
 from offbeat.runtime.experiment.sizes import check_run_memory
 from offbeat.runtime.experiment.splits import get_splits
+from offbeat.runtime.experiment.training import has_shuffled_data
 from offbeat.runtime.formats.checkpoints import upgrade_checkpoint
 from offbeat.runtime.formats.corrections import (
     FIRST_MEASURING_REVISION,
@@ -504,6 +505,7 @@ def _add_task_options(table: dict[str, Any], task: Task | None) -> dict[str, Any
     if task is not None and samples_in_passes(task):
         options["sampling"] = "passes"
     if isinstance(task, TorchTask):
+        options["partition"] = "iid" if has_shuffled_data(task) else "given"
         options["accumulate"] = task.task_data.accumulate
         options["depends_on_chunks"] = task.depends_on_chunks
         options["has_optional_parts"] = bool(task.optional_parts)

@@ -5,7 +5,6 @@ because their hooks need objects that a script does not pass to offbeat.
 """
 
 import inspect
-import re
 from collections.abc import Mapping
 from typing import Any
 
@@ -29,6 +28,7 @@ from offbeat.runtime.distributed.state.gathering import gather_entries
 from offbeat.runtime.distributed.state.state_dicts import ALL_RANKS, Entry, name_rank
 from offbeat.runtime.distributed.torch_internals import map_leaves
 from offbeat.runtime.experiment.training import has_outer_rounds, is_all_reduce_sgd
+from offbeat.runtime.formats.method_names import upgrade_method
 
 # These libraries assume that all ranks hold the same model and state, and offer no hook.
 TORCH_CHECKPOINT = "torch.distributed.checkpoint"
@@ -197,8 +197,7 @@ def _select_entry(
     saved = dict(entry["settings"])
     if _has_shared_anchor(replica):
         saved |= {key: settings[key] for key in (WORLD_SIZE, "topology")}
-    if _drop_rate(saved["algorithm"]) == _drop_rate(settings["algorithm"]):
-        saved["algorithm"] = settings["algorithm"]
+    saved = upgrade_method(saved, settings)
     if difference := find_difference({"fragments": 1, **saved}, {"fragments": 1, **settings}):
         name, before, now = difference
         raise ConfigError(
@@ -206,11 +205,6 @@ def _select_entry(
             "Resume with the same, or start a new optimiser from a model saved in averaged()."
         )
     return plain, entry
-
-
-def _drop_rate(algorithm: str) -> str:
-    """Return a spec string without the presets' option ``rate``, which a resume may change."""
-    return re.sub(r", rate='(fixed|measured)'", "", algorithm)
 
 
 def _has_shared_anchor(replica: Replica) -> bool:

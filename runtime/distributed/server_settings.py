@@ -15,7 +15,6 @@ from offbeat.algorithms.server.method import StepSize
 from offbeat.core.errors import ConfigError
 from offbeat.core.instances import copy_instance
 from offbeat.runtime.experiment.momentum import (
-    derives_outer_momentum,
     fit_momentum,
     fit_outer_momentum,
 )
@@ -25,6 +24,7 @@ from offbeat.runtime.experiment.training import (
     DRIFT_NEEDS_GRADIENT,
     adapt_to_optimizer,
     corrects_drift,
+    derives_outer_momentum,
     describe_declaration,
     find_optimizer_use,
     has_gradient_jobs,
@@ -87,7 +87,7 @@ def fit_server_method(
     method, note = adapt_to_optimizer(copy_instance(given))
     notes = [note, *fit_momentum(method, optimizer, replicas)]
     if derives_outer_momentum(method):
-        notes.append(fit_outer_momentum(method, type(optimizer).__name__, replicas, local_steps))
+        notes.append(fit_outer_momentum(method, optimizer, replicas, local_steps))
     return method, notes
 
 

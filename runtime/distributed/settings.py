@@ -34,8 +34,8 @@ from offbeat.runtime.distributed.server_settings import (
 from offbeat.runtime.experiment import checks
 from offbeat.runtime.experiment.components import complete_topology, make_part
 from offbeat.runtime.experiment.momentum import (
-    derives_outer_momentum,
     fit_momentum,
+    is_sgd,
     replaces_momentum,
 )
 from offbeat.runtime.experiment.script_methods import find_script_obstacle
@@ -45,8 +45,11 @@ from offbeat.runtime.experiment.training import (
     adapt_to_optimizer,
     corrects_drift,
     count_warmup_rounds,
+    derives_outer_momentum,
     describe_declaration,
     find_optimizer_use,
+    fit_bare_name,
+    follows_data,
     has_gradient_rounds,
     has_outer_rounds,
     is_all_reduce_sgd,
@@ -100,6 +103,7 @@ class Setup(NamedTuple):
             can take part in them.
         is_balanced: Whether a step's micro-batches are divided among the ranks by their speeds.
         is_adaptive: Whether an optimiser may give small gradients steps as large as the others'.
+        is_sgd: Whether the local steps of delayed Nesterov are proportional to the gradients.
         offloads_gradients: Whether "async-allreduce" moves each gradient to the host at once.
         server_method: A method with a server. ``method`` is then that of ``make_carrier``.
         method_needs: What its hooks need, unless the stepper runs only its plan.
@@ -119,6 +123,7 @@ class Setup(NamedTuple):
     transfers_on_host: bool = False
     is_balanced: bool = False
     is_adaptive: bool = False
+    is_sgd: bool = False
     offloads_gradients: bool = False
     server_method: Algorithm | None = None
     method_needs: MethodNeeds | None = None
@@ -147,8 +152,13 @@ class Setup(NamedTuple):
 
     @property
     def corrects_drift(self) -> bool:
-        """Whether the method is delayed Nesterov with control variates."""
+        """Whether the method is delayed Nesterov with control variates, whatever the data."""
         return corrects_drift(self.server_method)
+
+    @property
+    def may_correct_drift(self) -> bool:
+        """Whether it has them at least if the ranks have their own data."""
+        return self.corrects_drift or follows_data(self.server_method)
 
     @property
     def shuffles_jobs(self) -> bool:
@@ -270,6 +280,7 @@ def make_setup(
     The process group has so many ``nodes``. A graph spans the ``run_nodes``, if those differ.
     """
     given, server_method = make_part(ALGORITHMS, algorithm), None
+    given = given if optimizer is None else fit_bare_name(given)
     options = options._replace(local_steps=_choose_local_steps(given, options.local_steps))
     local_steps, seed, name = options.local_steps, options.seed, get_method_name(given)
     notes: list[str] = []
@@ -300,8 +311,10 @@ def make_setup(
     if optimizer is not None:
         check_optimized_parameters(optimizer, parameters)
         check_local_optimizer(optimizer, method, find_island(model), name)
-    notes += [note, *(() if optimizer is None else fit_momentum(method, optimizer, nodes))]
     graph, graph_notes = complete_topology(make_topology(topology, nodes, seed), method, nodes)
+    if graph is not None:
+        method = method._fit_to_model(graph, parameters.dim)
+    notes += [note, *(() if optimizer is None else fit_momentum(method, optimizer, nodes))]
     network = make_network_settings(method, graph, LoopModel(parameters, nodes), options)
     Network(network)  # the method's own checks of the graph
     if dist.get_rank() == 0:
@@ -321,6 +334,7 @@ def make_setup(
         offloads_gradients=has_gradient_rounds(method)
         and (bool(options.offload) or not may_share_device(parameters.device)),
         is_adaptive=optimizer is not None and not _is_plain_sgd(optimizer, parameters),
+        is_sgd=derives_outer_momentum(server_method) and is_sgd(optimizer),
         server_method=server_method,
         method_needs=needs,
         method_notes=[text for text in notes if text and text.startswith(name)],

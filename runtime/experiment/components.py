@@ -182,6 +182,7 @@ def make_work(
     With an ``optimizer``, a method that has an outer optimiser gets local steps.
     """
     if given is None:
+        algorithm = training.fit_bare_name(algorithm) if optimizer and algorithm else algorithm
         use = training.find_optimizer_use(algorithm) if optimizer and algorithm else None
         names_steps = "local-steps" in getattr(algorithm, "compatible_work", ())
         given = find_default_work(algorithm, use == "outer" or (use == "step" and names_steps))

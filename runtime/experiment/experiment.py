@@ -6,7 +6,7 @@ from contextlib import suppress
 from copy import copy, deepcopy
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import tomli_w
 
@@ -34,6 +34,8 @@ from offbeat.runtime.experiment.splits import get_splits
 from offbeat.runtime.experiment.stand_in_fleet import fit_fleet_to_model
 from offbeat.topologies import saved
 from offbeat.topologies.saved import SAVED
+from offbeat.workers.feedback import Feedback
+from offbeat.workers.feedback.scaled import ScaledFeedback
 from offbeat.workers.fleet.balance import Balance
 from offbeat.workers.tasks import TorchTask
 from offbeat.workers.tasks.isolation import guarded
@@ -49,6 +51,9 @@ from offbeat.workers.work.configured import (
 )
 from offbeat.workers.work.contract import Work, as_work, gradient
 from offbeat.workers.work.steps import LocalSteps
+
+if TYPE_CHECKING:
+    from offbeat.workers.work.mean_optimizer import MeanOptimizer
 
 GRAPH = "graph.json"  # in a run folder, for a topology that was built in Python
 MAX_COPIED_NODES = 2000  # reports neither draw larger graphs nor compute their gaps
@@ -108,11 +113,12 @@ class Experiment(ExperimentFields):
         if self.fleet.parameters is not None:
             self._stand_in_for_large_model()
         if self.optimizer is not None and not self.own_loops:
-            algorithm, note = training.adapt_to_optimizer(self.algorithm)
+            algorithm, note = training.adapt_to_optimizer(training.fit_bare_name(self.algorithm))
             self._set("algorithm", algorithm)
             self.notes.extend([note] if note else [])
         elif self.own_loops:
             self.notes.extend(training.list_loop_warnings(self.algorithm))
+        self._fit_method_to_task()
         check_limit("task", self.task.dim, MAX_DIMENSION, "parameters")
         check_limit("work", self.work.steps, MAX_LOCAL_STEPS, "local steps")
         if self.balance is not None:
@@ -138,6 +144,14 @@ class Experiment(ExperimentFields):
 
     def _set(self, name: str, value: object) -> None:
         object.__setattr__(self, name, value)
+
+    def _fit_method_to_task(self) -> None:
+        """Derive the method's settings that follow from the data, the model and the graph."""
+        method = self.algorithm
+        if training.follows_data(method) and not training.is_known_to_share_data(self.task):
+            self._set("algorithm", method.add_correction())
+        elif isinstance(method, Gossip) and self.topology is not None:
+            self._set("algorithm", method._fit_to_model(self.topology, self.task.dim))
 
     def _stand_in_for_large_model(self) -> None:
         self.notes.append(
@@ -286,21 +300,13 @@ class Experiment(ExperimentFields):
         )
         use = training.find_optimizer_use(self.algorithm)
         if self.optimizer is not None and use in training.STEPPED_BY_METHOD:
-            changes = momentum.find_step_changes(self.algorithm, self.fleet.workers)
-            has_momentum = changes is None or changes.spreads_momentum
-            optimizer = make_mean_optimizer(self.work, self.task, applied, use, has_momentum)
-            self._set("mean_optimizer", optimizer)
+            optimizer = make_mean_optimizer(self.work, self.task, applied, use)
             if self.has_gradient_rounds and self.real:
                 optimizer.step_beside_jobs()
             if use != "mean":
-                template = optimizer.steps.build_optimizer()
-                self.notes.extend(
-                    momentum.fit_momentum(self.algorithm, template, self.fleet.workers)
-                )
-            # They depend on the momentum that the method has just taken over.
-            if changes := momentum.find_step_changes(self.algorithm, self.fleet.workers):
-                optimizer.steps.set_step_changes(changes)
-            given = self._add_compressor(select_gradient_work(self.work, use))
+                optimizer = self._fit_steps(optimizer)
+            self._set("mean_optimizer", optimizer)
+            given = self._add_compressor(select_gradient_work(self.work, use), optimizer)
             work: Any = configure_work(given, self.task, of_gradients)
         elif self.mean_clip is not None:
             work = configure_work(gradient(), self.task, of_gradients)
@@ -316,6 +322,23 @@ class Experiment(ExperimentFields):
             self._set("work", work)
         checks.raise_first(checks.find_deadline_errors(self))
 
+    def _fit_steps(self, optimizer: "MeanOptimizer") -> "MeanOptimizer":
+        """Fit the method and its ``optimizer`` to each other, and return the optimiser to use."""
+        from offbeat.workers.work.mean_optimizer import WholeStepOptimizer
+
+        steps, workers = optimizer.steps, self.fleet.workers
+        template = steps.build_optimizer()
+        skips_parts = bool(guarded(self.task).optional_parts)
+        self.notes.extend(momentum.fit_momentum(self.algorithm, template, workers, skips_parts))
+        # They depend on the momentum that the method has just taken over.
+        if (changes := momentum.find_step_changes(self.algorithm, workers)) is None:
+            return optimizer
+        if changes.parts > 1 and momentum.needs_whole_steps(template, skips_parts):
+            steps.set_step_changes(changes.make_whole())
+            return WholeStepOptimizer(steps, workers)
+        steps.set_step_changes(changes)
+        return optimizer
+
     def _add_drift_correction(self, work: Work) -> Work:
         """Return ``work`` with the workers' side of ``correct_drift``, if the method has that."""
         if not training.corrects_drift(self.algorithm):
@@ -324,12 +347,13 @@ class Experiment(ExperimentFields):
 
         if type(work) is not LocalSteps or work.epochs is not None:
             raise ConfigError(
-                'correct_drift: it needs work="local-steps(steps=...)". Use that or leave work '
-                "out, and compress with the method's option, as in compressor=int4."
+                "work: to correct the drift between the workers' data, it must be "
+                '"local-steps(steps=...)". Use that or leave work out, and compress with the '
+                f"method's option, as in compressor=int4. {training.WITHOUT_CORRECTION}"
             )
         return DriftCorrected(work)
 
-    def _add_compressor(self, work: Work) -> Work:
+    def _add_compressor(self, work: Work, optimizer: "MeanOptimizer | None" = None) -> Work:
         """Return ``work`` with the compressor that is an option of the method, if it has one."""
         if (compressor := getattr(self.algorithm, "update_compressor", None)) is None:
             return work
@@ -338,10 +362,18 @@ class Experiment(ExperimentFields):
                 "compressor: the work compresses already, or is a loop of offbeat.join. Leave the "
                 "method's compressor out."
             )
-        return compressed(compressor, work, feedback="ef14", seed=self.seed)
+        feedback: Feedback | str = "ef14"
+        is_adaptive = optimizer and not momentum.is_sgd(optimizer.steps.build_optimizer())
+        if (
+            is_adaptive
+            and compressor.startswith(("int4", "int8"))
+            and training.spreads_steps(self.algorithm)
+        ):
+            feedback = ScaledFeedback()
+        return compressed(compressor, work, feedback=feedback, seed=self.seed)
 
     def _fit_outer_momentum(self) -> None:
-        if not momentum.derives_outer_momentum(self.algorithm):
+        if not training.derives_outer_momentum(self.algorithm):
             return
         method = deepcopy(self.algorithm)  # another run may have the same object
         rules = self.balance_rules
@@ -353,9 +385,8 @@ class Experiment(ExperimentFields):
             if hasattr(rule, "build_optimizer")
             else getattr(rule, "inner", None)
         )
-        kind = "the optimiser" if inner is None else type(inner).__name__
         self.notes.append(
-            momentum.fit_outer_momentum(method, kind, self.fleet.workers, self.work.steps)
+            momentum.fit_outer_momentum(method, inner, self.fleet.workers, self.work.steps)
         )
         self._set("algorithm", method)
 
@@ -405,6 +436,8 @@ class Experiment(ExperimentFields):
         table = self.table()
         if self.has_outer_rounds:
             return table | {"single_steps": True}
+        if training.corrects_drift(self.algorithm):
+            table["corrects_drift"] = True
         if self.mean_optimizer is None and self.mean_clip is None:
             return table
         applied_to_mean = ("optimizer", "scheduler", "weight_decay")

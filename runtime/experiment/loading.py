@@ -294,7 +294,12 @@ def build_for_worker(table: Mapping[str, Any], code: Sequence[Path] = ()) -> tup
             weights_by_samples=Balance.parse(table.get("balance", "batch")).weights_by_samples,
             single_steps=bool(table.get("single_steps")),
         )
-        return task, configure_work(make_part(WORK, table["work"], seed=seed), task, applied)
+        work = make_part(WORK, table["work"], seed=seed)
+        if table.get("corrects_drift"):
+            from offbeat.workers.work.corrected import DriftCorrected
+
+            work = DriftCorrected(work)
+        return task, configure_work(work, task, applied)
 
     rules = table.get(input_rules.KEY, input_rules.CURRENT)
     with input_rules.use(rules):

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, TypeGuard, TypeVar
 
 from offbeat.algorithms.base import ALGORITHMS, OptimizerUse, find_default_work, get_method_name
 from offbeat.algorithms.gossip import Gossip
+from offbeat.algorithms.presets import apply_preset, has_preset_rules, is_bare
 from offbeat.algorithms.server import Algorithm, Cohorts
 from offbeat.algorithms.server.method import BarrierMean, Buffer, GradientMethod, Schedule, StepSize
 from offbeat.core.errors import ConfigError
@@ -24,13 +25,15 @@ if TYPE_CHECKING:
     from offbeat.algorithms.gossip.allreduce import AllReduceSGD
     from offbeat.algorithms.gossip.async_allreduce import AsyncAllReduce
     from offbeat.algorithms.gossip.async_diloco import OuterRounds
-    from offbeat.algorithms.server.nesterov_auto import CorrectedDelayed
+    from offbeat.algorithms.server.nesterov_auto import AutoDelayed, CorrectedDelayed
 
 Rule = TypeVar("Rule", Stop, Evaluate)
+Method = TypeVar("Method", bound=Algorithm | Gossip)
 STEPPED_BY_METHOD = ("mean", "tracked", "server")  # with these uses, workers compute only gradients
+WITHOUT_CORRECTION = 'If their data are alike, use "delayed-nesterov-auto(correct_drift=false)".'
 DRIFT_NEEDS_GRADIENT = (
-    "correct_drift: the optimiser must step on one dense gradient, which LBFGS and SparseAdam do "
-    "not. Use another, such as AdamW, or leave correct_drift out."
+    "optimizer: to correct the drift between the workers' data, it must step on one dense "
+    f"gradient, which LBFGS and SparseAdam do not. Use another, such as AdamW. {WITHOUT_CORRECTION}"
 )
 
 
@@ -49,12 +52,22 @@ def find_optimizer_use(method: Algorithm | Gossip) -> OptimizerUse:
 def is_modified(method: Algorithm | Gossip) -> bool:
     """Return whether a method has other attributes than its spec would give a new one."""
     assert method.spec is not None
-    own, new = vars(method), vars(ALGORITHMS[method.spec.name](**method.spec.options))
+    built = ALGORITHMS[method.spec.name](**method.spec.options)
+    own, new = vars(method), vars(apply_preset(built) if has_preset_rules(method.spec) else built)
     for name in own.keys() - {"spec", "optimizer_use"}:
         with suppress(ConfigError, RecursionError):  # such as a generator, which has no hash
             if name not in new or hash_state(own[name]) != hash_state(new[name]):
                 return True
     return False
+
+
+def fit_bare_name(method: Method) -> Method:
+    """Return the method for a run with a torch optimiser: a bare name gets its preset's rules."""
+    has_bare_name = method.spec is not None and is_bare(method.spec) and is_builtin(method)
+    if not has_bare_name or is_modified(method):
+        return method
+    preset: Method = apply_preset(method)
+    return preset
 
 
 def describe_declaration(method: Algorithm | Gossip) -> str:
@@ -86,6 +99,8 @@ def adapt_to_optimizer(method: Any) -> tuple[Any, str]:
         )
     if use == "outer":
         return method, ""
+    if method.spec is not None and has_preset_rules(method.spec):
+        return copy(method), ""
     if getattr(method, "momentum", 0):
         raise ConfigError(
             f"optimizer: {name} has momentum={method.momentum}, which would come on top of the "
@@ -135,18 +150,40 @@ def has_shuffled_data(task: Task) -> bool:
     return spec is None or bool(spec.options.get("partition", "iid") == "iid")
 
 
+def is_known_to_share_data(task: Task) -> bool:
+    """Return whether the task says that its workers have shuffled parts of one data set."""
+    spec = getattr(task, "spec", None)
+    has_partition = isinstance(task, TorchTask) or bool(spec and "partition" in spec.options)
+    return has_partition and has_shuffled_data(task)
+
+
+def derives_outer_momentum(method: object) -> TypeGuard["AutoDelayed"]:
+    """Return whether it has the rules of "delayed-nesterov-auto"."""
+    return hasattr(method, "find_corrected_momentum")
+
+
+def follows_data(method: object) -> TypeGuard["AutoDelayed"]:
+    """Return whether it corrects the drift unless the workers' data are known to be shared."""
+    return derives_outer_momentum(method) and method.follows_data
+
+
 def keeps_whole_batches(task: Task, method: Algorithm | Gossip) -> bool:
     """Return whether dividing a step by speed changes only who computes a sample of its mean."""
     return isinstance(method, Gossip) and has_shuffled_data(task)
 
 
+def spreads_steps(method: object) -> bool:
+    """Return whether n of its gradients make up one step of its optimiser, as in "asgrad"."""
+    return bool(getattr(method, "_spreads_steps", False))
+
+
 def weighs_micro_batches(task: Task, method: Algorithm | Gossip) -> bool:
     """Return whether a gradient of a divided step counts in proportion to its micro-batches."""
-    return get_method_name(method) == "asgrad" and has_shuffled_data(task)
+    return spreads_steps(method) and has_shuffled_data(task)
 
 
 def corrects_drift(method: object) -> TypeGuard["CorrectedDelayed"]:
-    """Return whether the method is "delayed-nesterov-auto(correct_drift=true)"."""
+    """Return whether the method is delayed Nesterov with control variates from its first job on."""
     return bool(getattr(method, "corrects_drift", False))
 
 

@@ -34,6 +34,10 @@ ADDED: dict[int, dict[str, tuple[str, ...]]] = {
         "StreamingFragments": ("queued",),
     },
     5: {"Curriculum": ("pacing", "a")},
+    7: {
+        "CorrectedWindows": ("controls", "absent", "common", "job_common"),
+        "TolerantLocalUpdates": ("tolerance",),
+    },
 }
 
 
@@ -61,11 +65,18 @@ def _queue_fragments(fields: Fields, experiment: Experiment) -> None:
     fields["queued"] = dump_state(queued)
 
 
+def _fit_outer_momentum(fields: Fields, experiment: Experiment) -> None:
+    """A run that has just gained the correction of the drift takes the momentum that suits it."""
+    method: Any = experiment.algorithm
+    fields["rules"][0]["fields"]["beta"] = method.rules[0].beta
+
+
 # Checkpoint format -> class -> what converts the fields of the format before, after ADDED. This is
 # the place for a renamed attribute, or one whose value has to be derived.
 CONVERTERS: dict[int, dict[str, Callable[[Fields, Experiment], None]]] = {
     3: {"Halos": _assign_regions},
     4: {"AveragedMomentum": _average_momentum, "StreamingFragments": _queue_fragments},
+    7: {"CorrectedDelayed": _fit_outer_momentum},
 }
 
 

@@ -9,13 +9,21 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
+import numpy as np
+from numpy.typing import NDArray
+
+from offbeat.algorithms.base import get_method_name
 from offbeat.core.errors import StorageError
 from offbeat.runtime.experiment.experiment import Experiment
+from offbeat.runtime.experiment.training import corrects_drift, spreads_steps
 from offbeat.runtime.formats.attributes import upgrade_attributes
 from offbeat.runtime.formats.format1 import upgrade_1_to_2
 from offbeat.runtime.formats.format2 import upgrade_2_to_3
 from offbeat.runtime.formats.format4 import upgrade_4_to_5
+from offbeat.runtime.formats.step_forms import find_earlier_form
 from offbeat.runtime.formats.versions import CHECKPOINT_FORMAT
+from offbeat.workers.work.compressed import SENT
+from offbeat.workers.work.contract import get_update_size, make_worker_state
 
 State = dict[str, Any]
 
@@ -36,12 +44,45 @@ def _upgrade_5_to_6(state: State, experiment: Experiment) -> None:
     """
 
 
+def _widen_worker_state(workers: State, x: NDArray, experiment: Experiment) -> None:
+    """Give the workers' rows and results zeros for what their work has gained."""
+    fresh = make_worker_state(experiment.work, experiment.fleet.workers, x)
+
+    def widen(values: NDArray, size: int) -> NDArray:
+        return np.pad(values, [(0, 0)] * (values.ndim - 1) + [(0, size - values.shape[-1])])
+
+    rows = workers["counters"]["_kept"]
+    if SENT in fresh:
+        rows.setdefault(SENT, fresh[SENT])
+    for kept in filter(None, [rows, *(job["kept"] for job in workers["jobs"])]):
+        if "error" in kept:
+            kept["error"] = widen(kept["error"], fresh["error"].shape[-1])
+    for job in workers["jobs"]:
+        if job["payload"] is not None:
+            job["payload"] = widen(job["payload"], get_update_size(experiment.work, len(x)))
+
+
+def _upgrade_6_to_7(state: State, experiment: Experiment) -> None:
+    """In format 7, "shuffled-auto" keeps the momentum, and some optimisers take whole steps.
+
+    The workers of AsGrad may also scale their entries, and those of delayed Nesterov may send
+    control variates.
+    """
+    if spreads_steps(experiment.algorithm) or corrects_drift(experiment.algorithm):
+        _widen_worker_state(state["loop"]["workers"]["state"], state["x"], experiment)
+    optimizer = experiment.mean_optimizer
+    if optimizer is not None and spreads_steps(experiment.algorithm):
+        form = find_earlier_form(get_method_name(experiment.algorithm))
+        state["optimizer"] = optimizer.convert_state(state["x"], state["optimizer"], form)
+
+
 MIGRATIONS: Mapping[int, Callable[[State, Experiment], None]] = {
     1: upgrade_1_to_2,
     2: upgrade_2_to_3,
     3: _upgrade_3_to_4,
     4: upgrade_4_to_5,
     5: _upgrade_5_to_6,
+    6: _upgrade_6_to_7,
 }
 
 

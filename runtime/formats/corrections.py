@@ -196,6 +196,48 @@ def _clips_quantised_mean(settings: Settings) -> bool:
     return _is_method("allreduce", "async-allreduce")(settings) and is_quantised and any(norms)
 
 
+def _has_unusual_optimizer(settings: Settings) -> bool:
+    name = str(_get_option(settings, "optimizer", "name") or "sgd")
+    return name.lower() not in ("sgd", "adam", "adamw", "rmsprop")
+
+
+def _has_divided_steps(settings: Settings) -> bool:
+    """Return whether AsGrad's presets step an optimiser otherwise than in release 0.10."""
+    if not settings.get("optimizer") or not _is_method("asgrad", "shuffled-auto")(settings):
+        return False
+    skips_parts = bool(_get_option(settings, "task", "has_optional_parts"))
+    return _is_method("shuffled-auto")(settings) or skips_parts or _has_unusual_optimizer(settings)
+
+
+def _tries_optimizer(settings: Settings) -> bool:
+    presets = _is_method("asgrad", "motef-auto", "motef-pairs")(settings)
+    eps = _get_option(settings, "optimizer", "eps")
+    has_large_eps = isinstance(eps, float) and eps > 1e-8
+    is_motef = _is_method("motef", "motef-vr", "motef-auto", "motef-pairs")(settings)
+    return (presets and has_large_eps) or (is_motef and _has_unusual_optimizer(settings))
+
+
+def _scales_entries(settings: Settings) -> bool:
+    name = str(_get_option(settings, "optimizer", "name") or "sgd").lower()
+    is_quantised = _get_option(settings, "algorithm", "compressor") in ("int4", "int8")
+    return _is_method("asgrad", "shuffled-auto")(settings) and is_quantised and name != "sgd"
+
+
+def _corrects_drift(settings: Settings) -> bool:
+    task = settings.get("task")
+    is_open = _get_option(settings, "algorithm", "correct_drift") is None
+    is_shared = isinstance(task, Mapping) and task.get("partition") == "iid"
+    return _is_method("delayed-nesterov-auto")(settings) and is_open and not is_shared
+
+
+def _derives_gamma(settings: Settings) -> bool:
+    is_coarse = _uses("topk", "randk", "bernoulli", "int1", "scaled-sign")(settings)
+    is_open = _get_option(settings, "algorithm", "gamma") is None
+    is_paired = _is_method("motef-pairs")(settings) and _uses("int1")(settings)
+    is_derived = is_paired or (_is_method("motef-auto")(settings) and is_coarse)
+    return (is_derived and is_open) or _is_method("motef-tuned")(settings)
+
+
 def _measures_steps(settings: Settings) -> bool:
     is_preset = _is_method("motef-auto", "shuffled-auto")(settings)
     is_fixed = _get_option(settings, "algorithm", "rate") == "fixed"
@@ -326,6 +368,23 @@ CORRECTIONS = (
         "a quantised mean no longer rounds small gradients to zero for an optimiser such as Adam",
         _quantises_for_optimizer,
     ),
+    Correction(
+        10,
+        "shuffled-auto is now asgrad, which divides only the steps of torch's usual optimisers",
+        _has_divided_steps,
+    ),
+    Correction(
+        10,
+        "the presets now scale a large eps, and find out by trial steps what an optimiser does",
+        _tries_optimizer,
+    ),
+    Correction(10, "asgrad's integers now have finer steps for small entries", _scales_entries),
+    Correction(
+        10,
+        "delayed-nesterov-auto now corrects the drift unless the data are known to be shared",
+        _corrects_drift,
+    ),
+    Correction(10, "motef's presets now derive another gamma, which is stable", _derives_gamma),
 )
 
 

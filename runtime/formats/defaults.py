@@ -39,6 +39,7 @@ EARLIER_DEFAULTS: dict[int, dict[str, dict[str, Any]]] = {
         "work compressed": {"feedback": True},
         "work dual-steps": {"smooth": 1.0},
     },
+    10: {"algorithm motef-tuned": {"gamma": 0.5, "lam": 0.1}},
 }
 
 

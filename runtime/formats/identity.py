@@ -42,6 +42,8 @@ def upgrade_identity(
     for key, value in current.items():
         if key not in identity and _is_default(key, value, current):
             identity[key] = value
+    if current.get("algorithm.correct_drift") is False:  # which ``upgrade_settings`` may have added
+        identity.setdefault("algorithm.correct_drift", False)
     identity = drop_derived_total(identity, experiment)
     if version < CHECKPOINT_FORMAT:  # the digest of a part made in Python covers its attributes
         for name, part in (("algorithm", experiment.algorithm), ("work", experiment.given_work)):

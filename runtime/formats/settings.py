@@ -29,6 +29,18 @@ def upgrade_settings(path: Path, stored: Table) -> Table:
     return table
 
 
+def _keep_drift_uncorrected(table: Table) -> None:
+    """Up to release 0.10 that was the default, which a run keeps if it can have no correction."""
+    method, work, optimizer = (table.get(key) for key in ("algorithm", "work", "optimizer"))
+    if isinstance(method, dict) and method.get("name") == "delayed-nesterov-auto":
+        is_plain = not isinstance(work, dict) or (
+            work.get("name") in ("local-steps", "python:LocalSteps") and "epochs" not in work
+        )
+        name = str(optimizer.get("name")) if isinstance(optimizer, dict) else ""
+        if not is_plain or name.lower().endswith(("lbfgs", "sparseadam")):
+            method.setdefault("correct_drift", False)
+
+
 def migrate_study(table: Table) -> None:
     """Convert a study.toml's target, in place, if it has its metric and level under two keys."""
     target = table.get("target")
@@ -66,6 +78,7 @@ def _upgrade_2_to_3(table: Table) -> None:
     """Format 2 is that of 0.2 to 0.10, which read some tables that are now refused."""
     if table.get("files"):
         table.setdefault(input_rules.KEY, input_rules.GUESSING)
+    _keep_drift_uncorrected(table)
 
 
 MIGRATIONS = {1: _upgrade_1_to_2, 2: _upgrade_2_to_3}

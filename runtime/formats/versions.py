@@ -7,10 +7,10 @@ from typing import Any
 
 from offbeat.core.errors import StorageError
 
-CHECKPOINT_FORMAT = 6
+CHECKPOINT_FORMAT = 7
 RUN_FORMAT = 3
 STUDY_FORMAT = 2
-LAUNCH_STATE_FORMAT = 4
+LAUNCH_STATE_FORMAT = 5
 HOSTS_LAUNCH_FORMAT = 2  # of ssh/launch.toml, by which offbeat launch --hosts attaches
 FORMAT_KEY = "format"  # of experiment.toml and study.toml; a file without it has format 1
 

@@ -310,7 +310,7 @@ class OptimizingServerState(ServerState):
 
     def extrapolate(self, before: NDArray) -> NDArray:
         """Return where the optimiser's momentum leads, given the model ``before`` the last step."""
-        return as_declared(self._optimizer.steps.extrapolate(before, self.x))
+        return as_declared(self._optimizer.extrapolate(before, self.x, self._optimizer_state))
 
     def measure_optimizer(self) -> dict[str, float]:
         """Return the optimiser's metrics."""

@@ -21,6 +21,7 @@ from offbeat.runtime.experiment.fitting import fit_settings
 from offbeat.runtime.experiment.stand_in_fleet import scale_bandwidths
 from offbeat.runtime.experiment.training import (
     corrects_drift,
+    follows_data,
     has_gradient_rounds,
     has_outer_rounds,
 )
@@ -101,6 +102,10 @@ def build_stand_in(
             algorithm = method.spec.table() | {"correct_drift": False}
             algorithm.pop("compressor", None)
             scale *= 2
+    if follows_data(method):  # a plan is for shared data, unless the method says otherwise
+        assert method.spec is not None
+        table = algorithm if isinstance(algorithm, dict) else method.spec.table()
+        algorithm = table | {"correct_drift": False}
     changes = {"task": task, "work": work, "fleet": scale_bandwidths(fleet_table(fleet), scale)}
     table = fit_settings(settings | changes, algorithm).table
     if "work" not in table:

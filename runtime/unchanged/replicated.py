@@ -175,6 +175,9 @@ class SteppedTraining(ReplicaTraining):
     def skip_step(self, optimizer: Optimizer, size: StepSize) -> bool:
         return self._step_replica(self.optimizers.index(optimizer), size, found_inf=True)
 
+    def note_data(self, is_shared: bool) -> None:
+        self._replica.stepper.note_data(is_shared)
+
     def adopt_mean(self) -> None:
         with unobserved():
             self._replica.adopt_mean()

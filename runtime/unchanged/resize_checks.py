@@ -7,7 +7,7 @@ from types import FrameType
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
-from torch.utils.data import IterableDataset
+from torch.utils.data import DistributedSampler, IterableDataset
 
 from offbeat.runtime.distributed.data.feeds import find_length
 from offbeat.runtime.unchanged.loaders import LoaderPass, LoaderWatch
@@ -21,6 +21,14 @@ def is_partition(current: LoaderPass | None) -> bool:
         return False
     samples = dist.get_world_size() * (current.batch_size or 1) * ((current.length or 1) - 1)
     return samples <= MAX_OVERLAP * (find_length(current.loader.dataset) or 0)
+
+
+def is_shuffled_among_ranks(current: LoaderPass | None) -> bool:
+    """Return whether a ``DistributedSampler`` deals one shuffled data set to all ranks."""
+    sampler = None if current is None else current.loader.sampler
+    if type(sampler) is not DistributedSampler:
+        return False
+    return bool(sampler.shuffle) and sampler.num_replicas == dist.get_world_size()
 
 
 def find_resize_obstacle(loaders: LoaderWatch, model: nn.Module) -> str:

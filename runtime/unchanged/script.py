@@ -34,6 +34,7 @@ from offbeat.runtime.unchanged.resize_checks import (
     find_resize_obstacle,
     is_divided_by_all_tokens,
     is_partition,
+    is_shuffled_among_ranks,
 )
 from offbeat.runtime.unchanged.resizing import BatchResizer
 from offbeat.runtime.unchanged.takeover import NO_WRAPPER, Takeover
@@ -322,6 +323,7 @@ class UnchangedScript:
         size = StepSize(self._batches, None if current is None else current.batch_size)
         with self._being_busy(), unobserved():
             self._phase = Phase.BETWEEN_OPTIMIZERS
+            self._training.note_data(is_shuffled_among_ranks(current))
             if step(optimizer, size):
                 self._phase = Phase.BETWEEN_STEPS
                 self._end_step()

@@ -58,6 +58,9 @@ class Training(ABC):
         self.model = model
         self.optimizers = optimizers
 
+    def note_data(self, is_shared: bool) -> None:
+        """Record whether the step's batches are known to be of data that all ranks share."""
+
     @abstractmethod
     def begin_step(self) -> None:
         """Prepare the model for the first forward pass of a step."""

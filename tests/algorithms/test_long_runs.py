@@ -26,13 +26,13 @@ OTHERS = [
         f"{method}compressor={compressor})"
         for method in (
             "asgrad(",
-            "shuffled-auto(",
             "delayed-nesterov-auto(",
-            "delayed-nesterov-auto(correct_drift=true, ",
+            "delayed-nesterov-auto(correct_drift=false, ",
         )
         for compressor in ("identity", "bf16", "int8", "int4")
     ),
     "dylu-tuned",
+    "shuffled-auto",
 ]
 
 
@@ -76,33 +76,33 @@ def test_a_preset_without_a_graph_stays_near_the_optimum(method):
     assert last.mean() < 1.2 * middle.mean()
 
 
-@pytest.mark.each(2)
-@pytest.mark.parametrize(
-    ("method", "graph", "fix"),
-    [
-        ("motef-tuned(lr=0.01{})", "complete", "gamma=0.2"),
-        ("motef-auto(lr=0.01, compressor='topk(0.1)'{})", "ring", "gamma=0.2"),
-    ],
-)
-def test_a_preset_that_sends_too_few_entries_names_a_gamma_that_converges(method, graph, fix):
-    before, during = run_gossip(method.format(""), graph).notes[:2]
-    assert f"Set {fix}, or use compressor=rotated1" in before
-    assert DRIFTING in during
-    fixed = run_gossip(method.format(f", {fix}"), graph)
-    assert fixed.final["loss"] < 1e-6
-    assert not fixed.notes
+COARSE = "topk(0.1)", "randk(0.1)", "topk(0.02)", "randk(0.5)", "topk(20)", "int1"
 
 
-@pytest.mark.parametrize("name", ["motef", "motef-auto", "motef-pairs", "motef-vr", "beer"])
-@pytest.mark.parametrize("compressor", ["int1", "'blocks(scaled-sign, 64)'"])
-def test_plain_signs_get_a_warning_that_names_rotated1(name, compressor):
-    (note,) = run_gossip(f"{name}(compressor={compressor})", "base", steps=1).notes
-    assert "Use compressor=rotated1" in note
+@pytest.mark.each(10)
+@pytest.mark.parametrize("graph", ["ring", "complete", "one-peer-exponential"])
+@pytest.mark.parametrize("compressor", COARSE)
+def test_the_derived_gamma_is_stable_with_a_coarse_compressor(compressor, graph):
+    result = run_gossip(f"motef-auto(lr={LR}, compressor='{compressor}')", graph, n=8)
+    first, _, last = np.array_split([row["loss"] for row in result.metrics], 3)
+    assert last.max() < 0.2 * first.max()
+    assert not result.notes
+
+
+@pytest.mark.parametrize("name", ["motef", "motef-tuned", "motef-vr", "beer"])
+def test_a_default_gamma_follows_the_compressor_and_a_given_one_gets_a_warning(name):
+    def run(options):
+        return run_gossip(f"{name}(compressor='topk(0.02)'{options})", "ring", steps=3)
+
+    assert run("").experiment.algorithm.gamma == pytest.approx(0.02, rel=0.1)
+    assert not run("").notes
+    (note,) = run(", gamma=0.5").notes
+    assert "Leave gamma out" in note
 
 
 @pytest.mark.wide
 def test_a_run_with_int1_says_once_that_it_drifts_apart(caplog):
-    result = run_gossip(f"motef-auto(lr={LR}, compressor=int1)", "one-peer-exponential")
+    result = run_gossip(f"motef-auto(lr={LR}, compressor=int1, gamma=0.5)", "one-peer-exponential")
     assert result.final["loss"] > 1000
     assert sum(DRIFTING in note for note in result.notes) == caplog.text.count(DRIFTING) == 1
 

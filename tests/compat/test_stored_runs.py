@@ -51,7 +51,9 @@ TIED = [run for run in RUNS if run[1] in EXPECTED.get(f"{run[0]}/tie-free", ())]
 TIE_FREE_NAMES = {name for _, name in TIED}
 TIE_FREE = [run for run in RUNS if run[1] in TIE_FREE_NAMES and run not in TIED]
 MIDWAY = [run for run in RUNS if run[1].startswith("midway-") and run not in TIED]
-PRESETS = [run for run in MIDWAY if "-auto-adamw" in run[1]]
+PRESETS = [run for run in MIDWAY if "-auto-adamw" in run[1] and "shuffled" not in run[1]]
+CONVERTED = [run for run in RUNS if run[1].startswith("converted-") or "y-shuffled-auto" in run[1]]
+MIDWAY = [run for run in MIDWAY if run not in CONVERTED]
 FAMILIES = ("server", "local", "compressed", "gossip", "async-gossip")
 # The true gradient of a bias before BatchNorm is zero, so Adam moves it by rounding errors alone.
 # The run "midway-dsgd-adamw" is the same without that bias.
@@ -150,6 +152,20 @@ def test_a_run_of_a_preset_continues_by_its_releases_rule(stored, release, name)
     continued = offbeat.resume(folder, overrides=expected["overrides"], progress=False)
     assert continued.x.dtype == np.float64
     assert_same_model(continued.x, expected["continued"]["x"])
+
+
+@pytest.mark.each(2)
+@pytest.mark.parametrize(("release", "name"), CONVERTED)
+def test_a_run_with_a_corrected_rule_continues_at_about_its_pace(stored, release, name):
+    """A moment in the wrong scale would make its next steps several times too long or too short."""
+    expected, folder = EXPECTED[release][name], stored(release, f"runs/{name}")
+    continued = offbeat.resume(folder, overrides=expected["overrides"], progress=False)
+    assert is_corrected(continued) == ("impossible" not in name)
+    found, earlier = (
+        np.linalg.norm(np.subtract(x, expected["stored"]["x"]))
+        for x in (continued.x, expected["continued"]["x"])
+    )
+    assert 0.4 < found / earlier < 2  # the momentum of "shuffled-auto" has yet to build up
 
 
 @pytest.mark.each(3)

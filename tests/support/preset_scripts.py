@@ -10,6 +10,7 @@ import numpy as np
 import torch
 from scheduled_scripts import report
 from torch import nn
+from unusual_optimizers import as_observer
 
 import offbeat
 
@@ -23,10 +24,15 @@ def draw(shape, *seed):
     return torch.from_numpy(np.random.RandomState(seed).random_sample(shape) * 2 - 1)
 
 
-def build(preset):
+def build_model():
     model = nn.Sequential(nn.Linear(4, 3), nn.Tanh(), nn.Linear(3, 2)).double()
     for index, parameter in enumerate(model.parameters()):
         parameter.data = draw(parameter.shape, index)
+    return model
+
+
+def build(preset):
+    model = build_model()
     inner = torch.optim.AdamW(model.parameters(), 0.01, weight_decay=0.1)
     topology = "ring" if preset == "motef-auto" else None
     return model, inner, offbeat.DistributedOptimizer(model, inner, preset, topology)
@@ -84,8 +90,10 @@ def record_updates(model, inner):
             noise = draw(parameter.shape, index, count_updates())
             parameter.grad.copy_(parameter.detach() + noise)
 
-    inner.register_step_pre_hook(replace_gradients)
-    inner.register_step_post_hook(lambda *_: weights.update({count_updates(): flatten(model)}))
+    inner.register_step_pre_hook(as_observer(replace_gradients))
+    inner.register_step_post_hook(
+        as_observer(lambda *_: weights.update({count_updates(): flatten(model)}))
+    )
     return weights
 
 

@@ -85,7 +85,7 @@ def compute_gradient(weight, node, numbers):
 
 
 class PlainFactor:
-    """The factor of "shuffled-auto": how many times as large a gradient is as the mean of n."""
+    """The factor of "asgrad": how many times as large a gradient is as the mean of n."""
 
     def __init__(self, n, beta=0.999):
         self.n, self.beta, self.gradients = n, beta**n, []
@@ -103,14 +103,13 @@ class PlainFactor:
 def replay_asgrad(ends, method, has_meetings=False):
     """x_{t+1} = x_t - step(g_{i_t}(x_{pi_t})). It derives the delays pi_t from the order i_t."""
     n, (model, adamw) = len(ends), make_model()
-    looks_ahead = method.startswith("asgrad")
-    is_auto = looks_ahead or method.startswith("shuffled-auto")
+    looks_ahead = is_auto = "lr=" not in method
     group, own = adamw.param_groups[0], [iter(end["own"]) for end in ends]
-    group["betas"] = (0.0 if is_auto else 0.9, 0.999)
+    group["betas"] = (0.9, 0.999)
     if looks_ahead:
         group["betas"] = (0.9 ** (1 / n), 0.999 ** (1 / n))
     picks = (i for k in count() for i in rng(0, "permutation", 0, k).permutation(n))
-    if method == "random":
+    if method.startswith("random"):
         picks = reversed(rng(0, "uniform", 0, 0).integers(n, size=1024))
     history, queues, furthest = [model.weight.data.clone()], [deque([0]) for _ in ends], 0
     factor = PlainFactor(n, group["betas"][1])
@@ -127,7 +126,7 @@ def replay_asgrad(ends, method, has_meetings=False):
         if is_auto:
             factor.add(model.weight.grad)
         adamw.step()
-        queues[node if method == "pure" else next(picks)].append(len(history))
+        queues[node if method.startswith("pure") else next(picks)].append(len(history))
         history.append(model.weight.data.clone())
     assert not any(map(list, own))
     return history[-1].flatten()

@@ -144,7 +144,6 @@ def make_mean_optimizer(
     task: Task,
     settings: WorkSettings,
     use: OptimizerUse = "mean",
-    has_momentum: bool = True,
 ) -> "MeanOptimizer":
     """Return the run's optimiser for a method that takes its steps, instead of the workers.
 
@@ -153,7 +152,6 @@ def make_mean_optimizer(
         task: The run's task.
         settings: The optimiser, with its schedule and weight decay.
         use: The method's ``optimizer_use``.
-        has_momentum: False turns the optimiser's momentum off.
 
     Raises:
         ConfigError: The work takes several local steps, or cannot use the optimiser.
@@ -180,7 +178,6 @@ def make_mean_optimizer(
         settings.scheduler,
         settings.weight_decay,
         first_draw=0,
-        has_momentum=has_momentum,
         epoch_steps=guarded(task).gradients_per_epoch if use == "server" else None,
     )
     return NodeOptimizers(steps) if use == "tracked" else MeanOptimizer(steps)

@@ -7,8 +7,10 @@ import torch
 from offbeat.core.array_types import Array, ArrayT, as_declared
 from offbeat.core.errors import ConfigError
 from offbeat.core.tensors import get_namespace, is_tensor
+from offbeat.workers.feedback import beside
 from offbeat.workers.run_progress import RunProgress
 from offbeat.workers.work.contract import TENSORS, WorkerState, copy_rows
+from offbeat.workers.work.optimizers.momentum import StepForm
 from offbeat.workers.work.optimizers.step_length import (
     defer_meter_updates,
     take_meter_updates,
@@ -17,6 +19,8 @@ from offbeat.workers.work.optimizers.step_length import (
 from offbeat.workers.work.torch_steps import TorchSteps
 
 __all__: list[str] = []
+
+TOTAL, LEAD = "gradient total", "lead"  # in the state of a ``WholeStepOptimizer``
 
 
 class MeanOptimizer:
@@ -64,6 +68,14 @@ class MeanOptimizer:
         """Return the state of a new optimiser."""
         state = self.steps.init_state(1, _select_first(x)) | self.steps.init_meters(1)
         return {name: rows[0] for name, rows in state.items()}
+
+    def convert_state(self, x: Array, state: WorkerState, form: StepForm) -> WorkerState:
+        """Return a stored ``state`` whose steps had that ``form``, for the present steps."""
+        return self.init_state(x) | self.steps.convert_state(state, form)
+
+    def extrapolate(self, before: Array, x: Array, state: WorkerState) -> Array:
+        """Return where the model is heading, if the last gradient has led from ``before``."""
+        return as_declared(x) + as_declared(self.steps.find_lead(before, x))
 
     def warm_up(self, x: Array) -> None:
         """Take a step and discard it. The first one in a process imports for several seconds."""
@@ -123,6 +135,33 @@ class MeanOptimizer:
     ) -> Array:
         stepped = self._step_vector(x[0], gradient[0], state, index, None)
         return get_namespace(x).tile(stepped, (len(x), 1))
+
+
+class WholeStepOptimizer(MeanOptimizer):
+    """A server's optimiser that steps once on the mean of so many ``parts`` of its gradients."""
+
+    def __init__(self, steps: TorchSteps, parts: int) -> None:
+        super().__init__(steps)
+        self._parts = parts
+
+    def init_state(self, x: Array) -> WorkerState:
+        zeros = {name: get_namespace(x).zeros_like(x) for name in (TOTAL, LEAD)}
+        return super().init_state(x) | zeros
+
+    def extrapolate(self, before: Array, x: Array, state: WorkerState) -> Array:
+        return as_declared(x) + as_declared(beside(state[LEAD], x))
+
+    def _step_vector(
+        self, x: Array, gradient: Array, state: WorkerState, index: int, momentum: Array | None
+    ) -> Array:
+        total = as_declared(beside(state[TOTAL], gradient))
+        total += as_declared(gradient)
+        state[TOTAL] = total
+        if (index + 1) % self._parts:
+            return x
+        stepped = super()._step_vector(x, total / self._parts, state, index, None)
+        state[LEAD], total[:] = as_declared(self.steps.find_lead(x, stepped)), 0
+        return stepped
 
 
 class NodeOptimizers(MeanOptimizer):

@@ -7,6 +7,7 @@ import inspect
 import logging
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
+from copy import copy
 from functools import partial
 from importlib import import_module
 from typing import Any
@@ -38,7 +39,8 @@ from offbeat.workers.tasks.torch.task import TorchTask
 from offbeat.workers.work.contract import SCALARS, TENSORS, WorkerState, copy_rows, count_held_bytes
 from offbeat.workers.work.optimizers.builtin import SGD
 from offbeat.workers.work.optimizers.master_weights import is_of_torch, update_masters
-from offbeat.workers.work.optimizers.momentum import StepChanges
+from offbeat.workers.work.optimizers.moments import convert_states
+from offbeat.workers.work.optimizers.momentum import Measurement, StepChanges, StepForm
 from offbeat.workers.work.optimizers.pending_sample import PendingSample, start_sample_copy
 from offbeat.workers.work.optimizers.step_length import (
     METER,
@@ -74,7 +76,6 @@ class TorchSteps(LocalSteps):
         scheduler: Its schedule, or None.
         weight_decay: The factor of the parameters that is added to each gradient.
         first_draw: The minibatch index of a worker's first local step.
-        has_momentum: False turns the optimiser's momentum off, for a method that has its own.
         epoch_steps: Its steps in an epoch; by default those of one worker.
 
     Raises:
@@ -84,7 +85,7 @@ class TorchSteps(LocalSteps):
     _stand_in: TorchModel | None = None  # has the model's parameters, for ``apply_beside_jobs``
     _positions: Tensor | None = None  # of the meter's sample, on the device
     _logged_alarm = 0  # the highest of any node's meter
-    _look_ahead: Sequence[float] = ()  # of each tensor after the last step; see ``extrapolate``
+    _look_ahead: Sequence[float] = ()  # of each tensor after the last step; see ``find_lead``
 
     def __init__(
         self,
@@ -94,11 +95,9 @@ class TorchSteps(LocalSteps):
         scheduler: LRSchedule | None,
         weight_decay: float,
         first_draw: int,
-        has_momentum: bool = True,
         epoch_steps: float | None = None,
     ) -> None:
-        self._has_momentum = has_momentum
-        self._changes = StepChanges()
+        self._changes: StepChanges | None = None
         unwrapped: Any = task.task if isinstance(task, Guarded) else task
         self._factory = optimizer
         self._model = (
@@ -322,24 +321,53 @@ class TorchSteps(LocalSteps):
         return self._is_elementwise or stored.data_ptr() % ALIGNMENT == 0
 
     def set_step_changes(self, changes: StepChanges) -> None:
-        """Set how the method changes the steps of an optimiser whose momentum is off or spread."""
+        """Set how the method changes the optimiser's steps."""
         self._changes = changes
         if changes.measurement is not None:
             self._sample = EntrySample(self._model.sizes)
+        if changes.form is StepForm.WITHOUT_MOMENTUM and self._layout is not None:
+            self._optimizers = WeakKeyDictionary()
+            self._measure_state(self._model.read_parameters())  # SGD then has none
+
+    @property
+    def _measurement(self) -> Measurement | None:
+        return self._changes and self._changes.measurement
 
     def fix_rate(self) -> None:
         """Use the fixed factor instead of measuring one, as release 0.7 did."""
-        self._changes = self._changes._replace(measurement=None)
+        self._changes = self._changes and self._changes._replace(measurement=None)
+
+    @synchronized
+    def convert_state(self, state: WorkerState, form: StepForm) -> WorkerState:
+        """Return the state of one optimiser whose earlier steps had another ``form``."""
+        assert self._changes is not None
+        old, before = copy(self), self._changes._replace(form=form, measurement=None)
+        old.set_step_changes(before)
+        if METER in state and form is not self._changes.form:
+            before = before._replace(rate_factor=float(state[METER][0]) or 1.0)
+        assert old._layout is not None
+        assert self._layout is not None
+        parameters, x = self._model.parameters(), self._model.read_parameters()
+        with self._model.loaded(x):
+            optimizer = self._build(self._model)
+            tensors = x.new_tensor(state.get(TENSORS, []))
+            scalars = to_numpy(state.get(SCALARS, np.empty(0)))
+            SharedOptimizer(optimizer, parameters, old._layout).attach(tensors, scalars)
+            optimizer.state.update(convert_states(optimizer, before, self._changes))
+            tensors, scalars = SharedOptimizer(optimizer, parameters, self._layout).export_state()
+        converted = {TENSORS: to_numpy(tensors), SCALARS: scalars}
+        kept = {METER: state[METER]} if METER in state and self._changes.steps > 1 else {}
+        return {name: converted[name] for name in self.optimizer_state_names} | kept
 
     def init_meters(self, n: int) -> WorkerState:
         """Return the state of n new meters, if the method measures the length of its steps."""
-        if self._changes.measurement is None:
+        if self._measurement is None:
             return {}
         return {METER: np.tile(make_meter_state(self._sample), (n, 1))}
 
     def _open_meter(self, state: WorkerState) -> StepMeter | None:
         """Return the meter in one optimiser's ``state``; None if the factor is fixed."""
-        measurement = self._changes.measurement
+        measurement = self._measurement
         if measurement is None:
             return None
         if METER in state:
@@ -375,8 +403,7 @@ class TorchSteps(LocalSteps):
         else:
             loss = closure()
             changes = changes or self._changes
-            is_unchanged = self._has_momentum and not changes.spreads_momentum
-            with nullcontext() if is_unchanged else changes.apply_to(optimizer):
+            with nullcontext() if changes is None else changes.apply_to(optimizer):
                 optimizer.step()
         return loss
 
@@ -569,10 +596,9 @@ class TorchSteps(LocalSteps):
         draws = np.array([index])
         with model.loaded(y):
             with self._use_optimizer(model, state, 0) as optimizer:
-                if meter is not None:
+                if meter is not None and changes is not None:
                     self._set_rates(optimizer, index, schedule)
-                    is_tracked = momentum is not None
-                    options = read_step_options(optimizer, model.parameters(), is_tracked, changes)
+                    options = read_step_options(optimizer, model.parameters(), changes)
                     changes = meter.adjust(changes, options)
                     if (scale := meter.find_gradient_scale(options)) != 1:
                         g = g * scale
@@ -585,7 +611,7 @@ class TorchSteps(LocalSteps):
                     changes=changes,
                     correct=start_sample,
                 )
-                if changes.spreads_momentum:
+                if changes is not None and changes.parts > 1:
                     distances = changes.find_look_ahead(optimizer)
                     self._look_ahead = [distances.get(id(p), 0.0) for p in model.parameters()]
             _collect_parameters(model, y)
@@ -593,16 +619,13 @@ class TorchSteps(LocalSteps):
             defer_meter_updates(state, [partial(self._add_sample, meter, samples[0])])
         return y if is_tensor(x) else to_numpy(y)
 
-    def extrapolate(self, before: Array, x: Array) -> Array:
-        """Return where the model is heading, if the last step has led from ``before`` to ``x``."""
-        if not any(self._look_ahead):
-            return x
-        ahead, offset = as_declared(x - before), 0
+    def find_lead(self, before: Array, x: Array) -> Array:
+        """Return how far a job starts ahead, if the last step has led from ``before`` to ``x``."""
+        lead, offset = as_declared(x - before), 0
         for size, distance in zip(self._model.sizes, self._look_ahead, strict=True):
-            ahead[offset : offset + size] *= distance
+            lead[offset : offset + size] *= distance
             offset += size
-        ahead += as_declared(x)
-        return ahead
+        return lead
 
     def _add_sample(self, meter: StepMeter, sample: PendingSample) -> None:
         meter.add(sample.read_values(), sample.options)
@@ -786,8 +809,8 @@ def _as_tensor(row: Array) -> Tensor:
 
 def _copy_vector(vector: Tensor, device: torch.device | None = None) -> Tensor:
     """Return a contiguous copy in new memory, by default on the same device."""
-    copy = torch.empty(len(vector), dtype=vector.dtype, device=device or vector.device)
-    return copy.copy_(vector)
+    empty = torch.empty(len(vector), dtype=vector.dtype, device=device or vector.device)
+    return empty.copy_(vector)
 
 
 def _collect_parameters(model: TorchModel, y: Tensor) -> None:

@@ -217,6 +217,7 @@ class BatchLoop:
         """Return a list with the batch in ``slot``, or an empty list if the loader has ended."""
         batch = feed.fetch(slot)
         self._stepper.count_samples(feed.last_samples)
+        self._stepper.note_data(is_shared=not isinstance(feed, LoaderFeed))
         self._status.batches += len(batch)
         if not self._has_announced:
             self._step_size.batch_size = feed.batch_size

@@ -18,13 +18,14 @@ from offbeat.core import clock, system
 from offbeat.core.atomic_files import write_atomically
 from offbeat.core.errors import ConfigError, StorageError, suggest_name
 from offbeat.core.logs import log
-from offbeat.core.registry import parse_call
+from offbeat.core.registry import Spec
 from offbeat.runtime.distributed.comm.status import RankStatus
 from offbeat.runtime.distributed.reporting.journal import COUNTERS
 from offbeat.runtime.distributed.reporting.records import summarize_statuses
 from offbeat.runtime.distributed.variables import RUN_NAME
 from offbeat.runtime.experiment.files import describe_differences, flatten
 from offbeat.runtime.experiment.loading import TRAINING_LOOP, read_toml
+from offbeat.runtime.formats.method_names import DERIVED_OPTIONS, has_gained_preset, parse_algorithm
 from offbeat.runtime.formats.settings import stamp_settings
 from offbeat.runtime.formats.versions import RUN_FORMAT, read_format
 from offbeat.runtime.run import loop_folder
@@ -53,7 +54,7 @@ RECORDS = (
     "experiment.toml",
 )
 # The options of a method that may differ from those with which its state was saved.
-TUNABLE_OPTIONS = "lr", "max_grad_norm", "compressor", "rate"
+TUNABLE_OPTIONS = "lr", "max_grad_norm", "compressor", *DERIVED_OPTIONS
 FIXED_SETTINGS = ("task", "algorithm", "optimizer", "seed", TRAINING_LOOP)
 
 
@@ -325,15 +326,6 @@ class RunLog:
             self._has_warned = True
 
 
-def parse_algorithm(text: str) -> tuple[str, dict[str, Any]]:
-    """Return the name and the options of the method in ``Setup.settings``."""
-    try:
-        name, _, options = parse_call(text, "algorithm")
-    except ConfigError:  # an object, which has only a description
-        name, options = text, {}
-    return name, {key: value for key, value in options.items() if value is not None}
-
-
 def describe_loop(settings: Mapping[str, Any], machines: int) -> dict[str, Any]:
     """Return the experiment.toml of a training loop with these ``Setup.settings``."""
     name, options = parse_algorithm(settings["algorithm"])
@@ -363,7 +355,12 @@ def _check_same_run(folder: Path, table: Mapping[str, Any], run: str | None) -> 
     path = folder / "experiment.toml"
     stored = read_toml(path)
     read_format(path, stored, "run folder", RUN_FORMAT)
-    tunable = tuple(f"algorithm.{key}" for key in (["rate"] if run is None else TUNABLE_OPTIONS))
+    tunable = tuple(
+        f"algorithm.{key}" for key in (DERIVED_OPTIONS if run is None else TUNABLE_OPTIONS)
+    )
+    methods = [dict(one.get("algorithm", {})) for one in (stored, table)]
+    if has_gained_preset(*(Spec(options.pop("name", ""), options) for options in methods)):
+        tunable = "algorithm", f"{TRAINING_LOOP}.local_steps"
     was, now = (
         {
             key: value

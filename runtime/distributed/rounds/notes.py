@@ -27,6 +27,8 @@ class BatchInfo(msgspec.Struct, array_like=True):
     settings: Settings
     layouts: dict[int, int]  # by parameter index; DENSE gradients are left out
     counts_samples: bool  # whether the gradient's weight is a number of samples
+    has_hooks: bool = False  # with AsGrad, whether an optimiser's step also runs the script's code
+    frames: int = 0  # with AsGrad, the earlier gradients from which this one's scales follow
 
 
 NO_INFO = BatchInfo(0, {}, {}, counts_samples=False)  # for buckets that are sent before their note

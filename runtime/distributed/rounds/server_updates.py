@@ -31,7 +31,7 @@ from offbeat.runtime.distributed.rounds.updates import RoundTimes, Updates
 from offbeat.runtime.experiment.script_server import Trace
 
 NO_JOB = -1
-REPORT_NUMBERS = 7  # of a ``JobReport``, before its trace
+REPORT_NUMBERS = 8  # of a ``JobReport``, before its trace
 
 
 class JobReport(NamedTuple):
@@ -45,6 +45,7 @@ class JobReport(NamedTuple):
         processes: The number of the replica's processes, each of which had one batch per step.
         seconds: The job's duration.
         needs_rebase: With ``correct_drift``, whether the mean control variate must be rebuilt.
+        has_own_data: Whether the job's batches are not known to be of data that all replicas share.
         trace: The ``Trace`` of the replica's method, if the server runs its hooks.
     """
 
@@ -55,6 +56,7 @@ class JobReport(NamedTuple):
     processes: int = 1
     seconds: float = 0.0
     needs_rebase: bool = False
+    has_own_data: bool = False
     trace: Sequence[float] = ()
 
 
@@ -149,10 +151,9 @@ def _read_note(node: int, note: RoundNote) -> JobResult:
     if not all(map(math.isfinite, note.report)):
         raise PeerError(f"replica {node} has sent a report that is not finite")
     job, start, run_step, steps, processes = map(round, note.report[:5])
-    seconds, needs_rebase, *trace = note.report[5:]
-    report = JobReport(
-        job, start, run_step, max(steps, 1), processes, seconds, bool(needs_rebase), trace
-    )
+    seconds, needs_rebase, has_own_data, *trace = note.report[5:]
+    flags = bool(needs_rebase), bool(has_own_data)
+    report = JobReport(job, start, run_step, max(steps, 1), processes, seconds, *flags, trace)
     return JobResult(node, report, note.speed, next(iter(note.infos), None), note.frozen or [])
 
 
@@ -207,21 +208,30 @@ class WindowUpdates(ServerUpdates):
         grace_s: The length of the next window. None means that no speed is known yet. The first
             update then has one step, and the window lasts ``local_steps`` times as long as that.
         began_s: The time at which the script's job began.
-        corrects_drift: Whether the values also have the changes of the control variates.
+        corrects_drift: Whether the values also have the changes of the control variates. They
+            have from the round after the first report of a replica's own data.
     """
 
-    corrects_drift = False
-
-    def __init__(self, layout: Layout, local_steps: int) -> None:
-        super().__init__(layout)
+    def __init__(self, layouts: list[Layout], local_steps: int, corrects_drift: bool) -> None:
+        """The first of the ``layouts`` is for the first round, and the last for corrected ones."""
+        super().__init__(layouts[0])
+        self.layouts = layouts
         self._local_steps = local_steps
+        self.corrects_drift = corrects_drift
         self.grace_s: float | None = None
         self.began_s = -math.inf
 
+    def choose_layout(self, number: int) -> int:
+        return len(self.layouts) - 1 if self.corrects_drift else 0
+
     def _wrap_values(self, values: NDArray) -> RoundValues:
+        size = sum(self.layouts[self.choose_layout(0)].sizes)
+        if 0 < len(values) != size:  # its job has begun before the layout changed
+            values = np.pad(values[:size], (0, max(size - len(values), 0)))
         return WeightedSum((values, 1.0))
 
     def _receive_values(self, finished: FinishedRound, results: list[JobResult]) -> Array | None:
+        self.corrects_drift |= any(one.report.has_own_data for one in results)
         return finished.mean if results else None
 
     def voids_errors(self, finished: FinishedRound, has_new_workers: bool) -> bool:
@@ -236,8 +246,8 @@ class WindowUpdates(ServerUpdates):
             grace_s = self._local_steps * max(opened_s - max(times.ended_s, self.began_s), 0.0)
         return opened_s + grace_s
 
-    def dump_state(self) -> None:
-        return None
+    def dump_state(self) -> Any:
+        return msgspec.msgpack.encode([self.corrects_drift])
 
     def load_state(self, state: Any) -> None:
-        pass
+        (self.corrects_drift,) = decode_item(state, tuple[bool])

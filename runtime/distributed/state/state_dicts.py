@@ -22,6 +22,9 @@ The formats differ as follows:
   ``offbeat launch``. A state without those lengths continues with each machine's own.
 - Format 7 adds the count of finished epochs and the size of a step. In a state without that count,
   it follows from the run's step.
+- Format 8 adds the form of AsGrad's steps, its incomplete mean gradient and the scales of its small
+  entries. ``formats/step_forms.py`` has the form of an earlier state. Delayed Nesterov's control
+  variates start from zero if a state lacks them.
 """
 
 import json
@@ -38,7 +41,7 @@ from offbeat.core.state import Tree, extract_arrays, insert_arrays
 from offbeat.core.tensors import to_numpy
 
 KEY = "offbeat"
-FORMAT = 7
+FORMAT = 8
 ALL_RANKS = "all ranks"
 SUMMARY_KEYS = ("format", "settings", "steps", "bytes", "index", "parameters")
 

@@ -15,7 +15,7 @@ needs the same anchor on all ranks, the rank also flags the parameter in its nex
 which the ranks average that anchor.
 """
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from itertools import product
 
 import torch
@@ -32,7 +32,15 @@ from offbeat.runtime.distributed.state.state_dicts import AnchorState, DetectorS
 CHECKSUM_SPREAD = 4  # how many times larger than its entries a weighted sum may be by chance
 MAX_HABITUAL_STEPS = 4  # an edit that follows every step may be this many times the step's size
 NEGLIGIBLE_WEIGHT = 2.0**-60  # not zero, so that the mean exists even if all ranks have this weight
+ROUNDING_UNITS = 4  # in the last place of the weights
 ROUNDING = 1e-5  # the relative error left by swapping weights in and out with arithmetic
+
+
+def exceeds_rounding(now: Tensor, before: Tensor, dtypes: Iterable[torch.dtype]) -> bool:
+    """Return whether weights differ by more than a perturbation leaves once it is subtracted."""
+    share = ROUNDING_UNITS * max(torch.finfo(dtype).eps for dtype in dtypes)
+    before = before.to(now.device)
+    return bool((now - before).norm() > share * before.norm())
 
 
 class EditDetector:

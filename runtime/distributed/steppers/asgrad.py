@@ -13,22 +13,20 @@ draw its batches from the optimiser computes every gradient at the current weigh
 announces its batches.
 """
 
+import json
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 import torch.distributed as dist
-from numpy.typing import NDArray
 from torch import Tensor
 
 from offbeat.core import clock
-from offbeat.core.array_types import Array
 from offbeat.core.parameter_vector import get_local
 from offbeat.core.tensors import to_device, to_numpy
-from offbeat.runtime.allreduce.buckets import view_on_host
 from offbeat.runtime.distributed.checks.sketches import SAMPLED_ENTRIES
 from offbeat.runtime.distributed.model.parameters import sample_entries
 from offbeat.runtime.distributed.rounds.contract import RoundsOpener, UpdateSource
@@ -44,16 +42,21 @@ from offbeat.runtime.distributed.rounds.server_updates import (
 )
 from offbeat.runtime.distributed.state.context import ReplicaContext
 from offbeat.runtime.distributed.state.state_dicts import Entry
+from offbeat.runtime.distributed.steppers.anchors import exceeds_rounding
 from offbeat.runtime.distributed.steppers.balancing import MicroBatchDivider
-from offbeat.runtime.distributed.steppers.changed_steps import ChangedSteps
+from offbeat.runtime.distributed.steppers.changed_steps import FORMS, ChangedSteps
 from offbeat.runtime.distributed.steppers.early_encoder import EarlyEncoder
 from offbeat.runtime.distributed.steppers.full_weight import FullWeight
+from offbeat.runtime.distributed.steppers.gradient_frames import GradientFrames
 from offbeat.runtime.distributed.steppers.late_gradients import LateGradientStepper
 from offbeat.runtime.distributed.steppers.method_model import MethodModel
 from offbeat.runtime.distributed.steppers.replicated_server import ReplicatedServer
 from offbeat.runtime.distributed.steppers.rounded_weights import read_exact_weights
+from offbeat.runtime.distributed.steppers.whole_steps import TOTAL
 from offbeat.runtime.experiment.momentum import find_step_changes
 from offbeat.runtime.experiment.script_server import MethodError
+from offbeat.runtime.formats.step_forms import find_earlier_form
+from offbeat.workers.work.optimizers.short_steps import has_step_hooks
 
 
 class JobStart(NamedTuple):
@@ -71,7 +74,7 @@ class AsGradStepper(LateGradientStepper[ServerDetail]):
     def __init__(
         self, context: ReplicaContext, open_rounds: RoundsOpener, divider: MicroBatchDivider | None
     ) -> None:
-        from offbeat.algorithms.compression.partition import Partition, PartReducer
+        from offbeat.algorithms.compression.partition import Partition
 
         super().__init__(context, open_rounds, divider)
         setup, connection = context.setup, context.connection
@@ -79,7 +82,7 @@ class AsGradStepper(LateGradientStepper[ServerDetail]):
         assert setup.server_method is not None
         changes = find_step_changes(setup.server_method, rounds.replicas)
         changes = changes if setup.has_optimizer else None
-        self._looks_ahead = changes is not None and changes.spreads_momentum
+        self._looks_ahead = changes is not None
         if changes:
             warns = dist.get_rank() == 0  # all replicas measure the same
             self.changed_steps = ChangedSteps(
@@ -98,8 +101,10 @@ class AsGradStepper(LateGradientStepper[ServerDetail]):
         self.arrivals = self._server.arrivals
         layout = setup.describe_gradients(self._processes.shapes, is_compressed=True)
         self._device = layout.device or torch.device("cpu")  # where gradients are quantised
-        self._partition = partition = Partition(layout.compressor, layout.sizes, dtype, 1)
-        self._encoder, self._decoder = PartReducer(partition, 0), PartReducer(partition, 0)
+        self._partition = partition = Partition(
+            layout.compressor, layout.sizes, dtype, 1, scales_entries=setup.is_adaptive
+        )
+        self._frames = GradientFrames(partition, has_values=not self._processes.rank)
         # The queue's limit was chosen for dense means, but a round holds one frame per replica.
         queue_bytes = rounds.mailbox.max_means * partition.d * dtype.itemsize
         round_bytes = max(rounds.replicas * partition.nbytes, 1)
@@ -111,7 +116,7 @@ class AsGradStepper(LateGradientStepper[ServerDetail]):
         is_final = divider is None and not connection.ranks.is_in_island
         is_worthwhile = setup.parameters.device.type == "cpu" and len(self._copy.buckets) > 1
         self._early: EarlyEncoder | None = None
-        if is_final and is_worthwhile and self._encoder.can_encode_partly:
+        if is_final and is_worthwhile and self._frames.encoder.can_encode_partly:
             self._early = EarlyEncoder(self._copy)
         self._forget_jobs()
 
@@ -196,7 +201,7 @@ class AsGradStepper(LateGradientStepper[ServerDetail]):
         exact, self._exact = self._exact, None
         sample = self._sample_all_weights()
         self._parameters.write(exact)
-        if not torch.equal(sample, self._batch_sample):
+        if exceeds_rounding(sample, self._batch_sample, self._parameters.dtypes):
             fix = (
                 "Change them in register_step_post_hook of the wrapped optimiser, or on all ranks "
                 "after optimizer.synchronize()."
@@ -235,7 +240,7 @@ class AsGradStepper(LateGradientStepper[ServerDetail]):
     def on_gradient(self, index: int) -> None:
         super().on_gradient(index)
         if self._early is not None:
-            self._early.add_gradient(index, self._encoder)
+            self._early.add_gradient(index, self._frames.encoder)
 
     def _check_gradient(self, indices: set[int]) -> None:
         self._full_weight.prepare_step(indices)
@@ -249,9 +254,12 @@ class AsGradStepper(LateGradientStepper[ServerDetail]):
         if self._early is not None:
             self._early.wait()
         values = self._processes.collect(self._copy.complete_vector().to(self._device))
-        data = self._encode(values)
+        earlier_frames = self._frames.sent
+        data = self._frames.encode(values, self._early)
         self._copy.end_batch(has_same_weight=True)
         info = self._take_batch_info(counts_samples=False)
+        info.frames = earlier_frames
+        info.has_hooks = any(map(has_step_hooks, self._optimizers.in_use.values()))
         self._restore_exact()
         job = self._find_next_job()
         start = self._server.step if self._batch_start is None else self._batch_start
@@ -294,29 +302,11 @@ class AsGradStepper(LateGradientStepper[ServerDetail]):
         """Only a loop that announces its batches can be given weights that it must not evaluate."""
         if self._loop_thread is None and self._server.step and self._has_momentum:
             self._connection.warn_on_first_rank(
-                "asgrad: outside optimizer.batches(), a gradient cannot be taken where the model "
+                "%s: outside optimizer.batches(), a gradient cannot be taken where the model "
                 "is heading, so the momentum oscillates and the loss ends higher. Iterate over "
-                'optimizer.batches(loader), or use "shuffled-auto". In a trainer, leave out '
-                "lock_step=True."
+                "optimizer.batches(loader). In a trainer, leave out lock_step=True.",
+                self._setup.name,
             )
-
-    def _encode(self, values: Array) -> NDArray | None:
-        """Return a gradient's bytes, or None in a process that does not send.
-
-        The rounding error is added to the next gradient.
-        """
-        if self._processes.rank:
-            return None
-        if self._early is not None and (done := self._early.finish(values)) is not None:
-            data, self._encoder = done
-        else:
-            data = to_numpy(self._encoder.encode(view_on_host(values)))
-        rows = self._partition.format
-        may_overflow = len(data) > 0 and not rows.is_exact
-        with np.errstate(all="ignore"):
-            if may_overflow and rows.has_overflow(data.reshape(-1, rows.nbytes)):
-                self._encoder.clear_errors()
-        return data
 
     # -- The server's steps ----------------------------------------------------------------------
 
@@ -336,11 +326,16 @@ class AsGradStepper(LateGradientStepper[ServerDetail]):
                     server.add_result(result)
                 continue
             frame = next(frames, torch.empty(0, dtype=torch.uint8))
+            if not self._frames.accept(result.replica, result.info.frames):
+                self._skip_gradient(result)
+                continue
             if self._model is not None:
                 self._pass_to_method(result, result.info, frame)
                 continue
+            if self.changed_steps is not None:
+                self.changed_steps.has_hooks = result.info.has_hooks
             self._copy_start()
-            whole = self._decode(to_device(to_numpy(frame), self._device))
+            whole = self._frames.decode(result.replica, to_device(to_numpy(frame), self._device))
             gradient = self._processes.scatter_vector(whole, size, to_device=True)
             server.add_result(result)  # first, to know whether the next job is this replica's
             if self._has_momentum and (jobs := self._list_jobs_without_start()):
@@ -354,10 +349,18 @@ class AsGradStepper(LateGradientStepper[ServerDetail]):
         self._sent &= queued
         self._starts = {job: start for job, start in self._starts.items() if job in queued}
 
+    def _skip_gradient(self, result: JobResult) -> None:
+        """Count a job whose frame cannot be decoded, since an earlier one of its sender is lost."""
+        with self._naming_method():
+            self._server.add_result(result)
+        if result.replica == self.rounds.index:
+            self._clear_errors()
+
     def _pass_to_method(self, result: JobResult, info: BatchInfo, frame: Tensor) -> None:
         """Give the method a gradient on the host, unless GradScaler has rejected it."""
         assert self._model is not None
-        gradient = self._processes.scatter_vector(self._decode(frame.cpu()), self._partition.d)
+        whole = self._frames.decode(result.replica, frame.cpu())
+        gradient = self._processes.scatter_vector(whole, self._partition.d)
         is_rejected = OVERFLOW in info.layouts.values()
         self._model.info = self._model.info if is_rejected else info
         with self._naming_method():
@@ -381,7 +384,7 @@ class AsGradStepper(LateGradientStepper[ServerDetail]):
         if not self._looks_ahead or self.changed_steps is None:
             return False
         distances = self.changed_steps.look_ahead.values()
-        return not distances or any(distances)
+        return not distances or any(distances) or self.changed_steps.whole_steps.is_used
 
     def _step_and_look_ahead(self, gradient: Tensor, info: BatchInfo, jobs: list[int]) -> None:
         """Step on ``gradient``, and let these jobs start where that step is heading."""
@@ -396,13 +399,10 @@ class AsGradStepper(LateGradientStepper[ServerDetail]):
         for parameter, piece in pairs:
             distance = self.changed_steps.look_ahead.get(id(parameter), 0.0)
             piece.lerp_(read_exact_weights(optimizers, parameter).to(piece.dtype), 1 + distance)
+        if (lead := self.changed_steps.whole_steps.lead) is not None:
+            start += lead
         device = torch.device("cpu") if self._starts else self._device  # as in ``_copy_start``
         self._starts |= dict.fromkeys(jobs, JobStart(self._server.step, start.to(device)))
-
-    def _decode(self, frame: Tensor) -> Array | None:
-        if self._processes.rank:
-            return None
-        return self._decoder.decode(view_on_host(frame))
 
     # -- Meetings and states -----------------------------------------------------------------------
 
@@ -419,24 +419,25 @@ class AsGradStepper(LateGradientStepper[ServerDetail]):
     def _clear_errors(self) -> None:
         if self._early is not None:
             self._early.discard()
-        self._encoder.clear_errors()
+        self._frames.restart_encoder()
 
     def state(self) -> Entry:
         if self._model is None:
             self._starts.clear()  # as in a run that resumes from this state
-        errors = {name: torch.from_numpy(error) for name, error in self._encoder.state().items()}
         return {
             "server": self._read_server() | self.read_own(),
-            "errors": errors,
+            "errors": self._frames.read_own(),
             **self._read_meters(),
         }
 
     def _read_server(self) -> dict[str, Any]:
         state = {"jobs": self._server.state(), **self._server.read_hooks_state()}
+        state |= self._frames.read_shared()
         return state if self._model is None else state | {"settings": self._model.info.settings}
 
     def _load_server(self, state: dict[str, Any]) -> bool:
         """Load what ``_read_server`` returned, and return whether its jobs could be kept."""
+        self._frames.load_shared(state)
         if self._model is not None:
             self._model.info = BatchInfo(0, state["settings"], {}, counts_samples=False)
         return self._server.restore(state["jobs"], state.get("hooks"), state.get("code"))
@@ -460,16 +461,23 @@ class AsGradStepper(LateGradientStepper[ServerDetail]):
         super().restore(state)
         self._forget_jobs()
         self._clear_errors()
-        self._load_meters(state if "server" in state else None)  # else it is a checkpoint of DDP
+        self._load_steps(state if "server" in state else None)  # else it is a checkpoint of DDP
         is_same_size = "server" in state and self._load_server(state["server"])
         self.load_own(state.get("server", {}))
         if is_same_size and state["index"] == self._connection.transport.index:
-            self._encoder.restore(
-                {name: to_numpy(error) for name, error in state["errors"].items()}
-            )
+            self._frames.load_own(state["errors"])
 
     def read_shared(self) -> dict[str, Any]:
-        return super().read_shared() | self._read_server() | self._read_meters()
+        steps = self._read_meters()
+        if TOTAL in steps:
+            steps[TOTAL] = self._processes.collect(steps[TOTAL].numpy())
+        return super().read_shared() | self._read_server() | steps
+
+    def _load_steps(self, state: Mapping[str, Any] | None) -> None:
+        """Load the state of ``changed_steps``, whose forms a release before 0.11 has not stored."""
+        if state is not None:
+            state = {FORMS: json.dumps({"": find_earlier_form(self._setup.name)}), **state}
+        self._load_meters(state)
 
     def load_shared(self, state: dict[str, Any] | None) -> None:
         super().load_shared(state)
@@ -477,7 +485,10 @@ class AsGradStepper(LateGradientStepper[ServerDetail]):
             self._drop_outdated_starts()
         self._forget_jobs()
         self._clear_errors()
-        self._load_meters(state)
+        if state is not None and TOTAL in state:
+            total = np.array(state[TOTAL])
+            state = state | {TOTAL: self._processes.scatter_vector(total, len(total))}
+        self._load_steps(state)
         if state is not None:
             self._load_server(state)
         self.load_own(self._saved_starts)

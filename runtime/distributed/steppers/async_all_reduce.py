@@ -23,6 +23,7 @@ from offbeat.runtime.distributed.rounds.mailbox import Handover
 from offbeat.runtime.distributed.rounds.notes import NO_INFO, UNKNOWN_SPEED
 from offbeat.runtime.distributed.state.context import ReplicaContext
 from offbeat.runtime.distributed.state.state_dicts import Entry
+from offbeat.runtime.distributed.steppers.anchors import exceeds_rounding
 from offbeat.runtime.distributed.steppers.balancing import MicroBatchDivider
 from offbeat.runtime.distributed.steppers.early_sender import EarlySender, GradientWeight
 from offbeat.runtime.distributed.steppers.late_gradients import LateGradientStepper
@@ -106,7 +107,9 @@ class AsyncAllReduceStepper(LateGradientStepper[GradientDetail]):
         ahead, self._ahead = self._ahead, None
         if ahead is None:
             ahead = self._method.extrapolate(exact, self._previous)
-        if self._parameters.differ_from(ahead) and ahead.isfinite().all():
+        parameters = self._parameters
+        is_changed = parameters.differ_from(ahead) and bool(ahead.isfinite().all())
+        if is_changed and exceeds_rounding(parameters.read_parameters(), ahead, parameters.dtypes):
             self._connection.board.fail_on_all_ranks(
                 "overlap: the weights were changed during a batch, when they are only an estimate. "
                 "Change them in register_step_post_hook of the wrapped optimiser, or turn it off."

@@ -114,6 +114,9 @@ class Stepper(ABC):
     def count_samples(self, samples: int | None) -> None:
         """Record the size of a batch that the script gets, or None if the size is unknown."""
 
+    def note_data(self, is_shared: bool) -> None:
+        """Record whether the next step's batches are known to be of data that all ranks share."""
+
     def weigh_gradient(self, weight: float) -> None:
         """Give the next step's gradient a weight, if the method averages gradients."""
 

@@ -1,11 +1,13 @@
 """The steps of a script's optimisers, as AsGrad's presets and MoTEF change them.
 
-They turn the momentum off or spread it, and scale the rate. The presets measure that factor (see
+They turn the momentum off or spread it, and scale the rate; or they step on a mean of n gradients.
+The presets measure that factor (see
 ``workers/work/optimizers/step_length.py``) from a sample of the gradient. The sampled entries do
 not depend on how the model is sharded, and the host does the arithmetic in a fixed order. So
 replicas that step on the same gradients get bitwise the same factor.
 """
 
+import json
 import logging
 import math
 from collections.abc import Mapping, Sequence
@@ -22,13 +24,19 @@ from offbeat.core.parameter_vector import get_local
 from offbeat.core.tensors import to_numpy
 from offbeat.runtime.distributed.comm.collectives import unobserved
 from offbeat.runtime.distributed.comm.ranks import Ranks
-from offbeat.runtime.distributed.model.optimizer_set import OptimizerSet, is_trained
+from offbeat.runtime.distributed.model.optimizer_set import (
+    OptimizerSet,
+    is_trained,
+    list_parameter_ids,
+)
 from offbeat.runtime.distributed.model.parameters import LoopParameters
 from offbeat.runtime.distributed.state.shards import is_sharded, shard_like
 from offbeat.runtime.distributed.steppers.rounded_weights import keeping_remainders
-from offbeat.workers.work.optimizers.momentum import StepChanges
+from offbeat.runtime.distributed.steppers.whole_steps import WholeSteps
+from offbeat.workers.work.optimizers.moments import DDP, convert_states, is_quantised
+from offbeat.workers.work.optimizers.momentum import StepChanges, StepForm
 from offbeat.workers.work.optimizers.pending_sample import PendingSample, start_sample_copy
-from offbeat.workers.work.optimizers.spread_momentum import is_quantised
+from offbeat.workers.work.optimizers.short_steps import has_known_steps, has_sparse_updates
 from offbeat.workers.work.optimizers.step_length import (
     METER,
     EntrySample,
@@ -43,6 +51,7 @@ from offbeat.workers.work.optimizers.step_length import (
 log = logging.getLogger("offbeat")
 
 METERS = "meters"  # in a stepper's state; by the index of the first tensor of each optimiser
+FORMS = "step forms"  # likewise, as JSON. The key "" stands for the optimisers that are not listed.
 
 
 def _find_second_moment(state: object, parameter: Tensor) -> Tensor | None:
@@ -111,8 +120,10 @@ class ChangedSteps:
         warns: Whether this rank logs the meters' warnings.
 
     Attributes:
-        look_ahead: With "asgrad", by how many of its last steps a job starts ahead, by the id of
+        look_ahead: With short steps, by how many of its last steps a job starts ahead, by the id of
             each parameter that an optimiser has stepped.
+        whole_steps: The gradients and the last steps of the optimisers that take whole steps.
+        has_hooks: Whether the script of any replica has step hooks, which need whole steps.
     """
 
     def __init__(
@@ -133,6 +144,8 @@ class ChangedSteps:
         self._logged_alarm = 0
         self._has_logged_rule = False
         self.look_ahead: dict[int, float] = {}
+        self.whole_steps = WholeSteps(parameters, changes.parts)
+        self.has_hooks = False
         self.reset()
 
     def reset(self) -> None:
@@ -141,6 +154,26 @@ class ChangedSteps:
         self._states: dict[str, np.ndarray] = {}
         self._pending: dict[str, PendingSample] = {}
         self._last_changes: dict[Optimizer, StepChanges] = {}
+        self._forms: dict[str, StepForm] = {}  # of AsGrad's steps so far, unless the state is DDP's
+        self.whole_steps.restore({})
+
+    def _find_key(self, optimizer: Optimizer) -> str:
+        own = (p for group in optimizer.param_groups for p in group["params"])
+        return str(next(self._indices[id(p)] for p in own if id(p) in self._indices))
+
+    def _get_changes(self, key: str) -> StepChanges:
+        is_whole = self._forms.get(key) is StepForm.WHOLE
+        return self._changes.make_whole() if is_whole else self._changes
+
+    def adopt_ddp_state(self, optimizer: Optimizer) -> None:
+        """Convert the state of an optimiser from DDP's steps to the method's."""
+        key = self._find_key(optimizer)
+        for table in self._states, self._pending:
+            table.pop(key, None)
+        self._last_changes.pop(optimizer, None)
+        if self._changes.form is StepForm.SHORT:
+            self._forms[key] = StepForm.SHORT if has_known_steps(optimizer) else StepForm.WHOLE
+        optimizer.state.update(convert_states(optimizer, DDP, self._get_changes(key)))
 
     # -- Steps -----------------------------------------------------------------------------------
 
@@ -149,32 +182,73 @@ class ChangedSteps:
 
         ``vectors`` are the same gradient as a vector, followed by MoTEF's momentum.
         """
-        changes = self._measure(optimizer, vectors) if self._is_measuring else self._changes
-        self._last_changes[optimizer] = changes
+        key = self._find_key(optimizer)
+        if self._changes.form is StepForm.SHORT:
+            self._choose_form(key, optimizer)
+        if self._forms.get(key) is StepForm.WHOLE:
+            self._step_whole(key, optimizer)
+            return
+        changes = self._measure(key, optimizer, vectors)
         keeps_remainders = self._is_measuring and self._parameters.is_rounded
         with (
             changes.apply_to(optimizer) as factors,
             keeping_remainders(optimizer, factors) if keeps_remainders else nullcontext(),
         ):
             self._optimizers.step(optimizer, is_shortened=keeps_remainders)
-        if changes.spreads_momentum:
+        if changes.form is StepForm.SHORT:
             self.look_ahead |= changes.find_look_ahead(optimizer)
+
+    def _step_whole(self, key: str, optimizer: Optimizer) -> None:
+        if (mean := self.whole_steps.add_gradients(key, optimizer)) is None:
+            return
+        changes = self._measure(key, optimizer, [mean])
+        distances = changes.find_look_ahead(optimizer)
+        with self.whole_steps.following_step(optimizer, distances), changes.apply_to(optimizer):
+            self._optimizers.step(optimizer)
+
+    def _choose_form(self, key: str, optimizer: Optimizer) -> None:
+        """Change to whole steps for good once they are needed, and convert the optimiser's state.
+
+        That depends only on what all replicas know.
+        """
+        old = self._forms.get(key, self._forms.get(""))
+        if old is StepForm.WHOLE:
+            return
+        is_whole = self.has_hooks or not has_known_steps(optimizer) or has_sparse_updates(optimizer)
+        new = self._changes.make_whole() if is_whole else self._changes
+        if old not in (None, new.form):
+            before = self._changes._replace(form=old or new.form)
+            if key in self._states:
+                before = self._update_meter(key).adjust(before, None)
+            states = getattr(optimizer, "state", {})
+            if is_whole and has_known_steps(optimizer):  # less than one step is no estimate yet
+                for p in [p for p in states if states[p].get("step", math.inf) < new.parts]:
+                    del states[p]
+            states.update(convert_states(optimizer, before, new))
+            if is_whole:
+                self._states.pop(key, None)
+        if is_whole:
+            self.look_ahead |= dict.fromkeys(list_parameter_ids(optimizer), 0.0)
+        self._forms[key] = new.form
 
     def find_changes(self, optimizer: Optimizer) -> StepChanges:
         """Return the changes with which an optimiser has last stepped, or would first."""
-        return self._last_changes.get(optimizer, self._changes)
+        changes = self._get_changes(self._find_key(optimizer))
+        last = self._last_changes.get(optimizer, changes)
+        return last if last.form is changes.form else changes
 
-    def _measure(self, optimizer: Optimizer, vectors: Sequence[Array]) -> StepChanges:
+    def _measure(self, key: str, optimizer: Optimizer, vectors: Sequence[Array]) -> StepChanges:
         """Return the changes for this step, and start to read the sample for the next one."""
-        assert self._sampler is not None
+        changes = self._get_changes(key)
+        if self._sampler is None or not self._is_measuring:
+            return changes
         own = [p for group in optimizer.param_groups for p in group["params"]]
-        key = str(next(self._indices[id(p)] for p in own if id(p) in self._indices))
         is_tracked = len(vectors) > 1
-        options = read_step_options(optimizer, self._tensors, is_tracked, self._changes)
+        options = read_step_options(optimizer, self._tensors, changes)
         if key not in self._states:
             is_warm = is_tracked and is_trained(optimizer)
             self._states[key] = make_meter_state(self._sampler.sample, is_warm)
-            if (self._changes.spreads_momentum or is_tracked) and options is not None:
+            if options is not None:
                 self._add_past_steps(optimizer, options, self._states[key])
         meter = self._update_meter(key)
         if options is not None:
@@ -182,7 +256,8 @@ class ChangedSteps:
         if (scale := meter.find_gradient_scale(options)) != 1:
             for gradient in self._parameters.list_gradients(own):
                 gradient.mul_(scale)
-        return meter.adjust(self._changes, options)
+        self._last_changes[optimizer] = meter.adjust(changes, options)
+        return self._last_changes[optimizer]
 
     def _add_past_steps(
         self, optimizer: Optimizer, options: StepOptions, meter_state: np.ndarray
@@ -204,9 +279,10 @@ class ChangedSteps:
 
     def _update_meter(self, key: str) -> StepMeter:
         """Return an optimiser's meter, after giving it the sample of its last step."""
-        assert self._changes.measurement is not None
+        measurement = self._get_changes(key).measurement
+        assert measurement is not None
         assert self._sampler is not None
-        meter = StepMeter(self._changes.measurement, self._sampler.sample, self._states[key])
+        meter = StepMeter(measurement, self._sampler.sample, self._states[key])
         if (pending := self._pending.pop(key, None)) is not None:
             meter.add(pending.read_values(), pending.options)
         if self._warns and meter.alarm > self._logged_alarm:
@@ -222,16 +298,24 @@ class ChangedSteps:
     # -- States ----------------------------------------------------------------------------------
 
     def state(self) -> dict[str, Any]:
-        """Return the entry that the stepper's state gets. It is equal on all ranks of an island."""
+        """Return the entries that the stepper's state gets; see ``WholeSteps.state``."""
+        self.whole_steps.lead = None  # as in a run that resumes from this state
+        state = self.whole_steps.state()
+        if self._changes.form is StepForm.SHORT:
+            state[FORMS] = json.dumps(self._forms, sort_keys=True)
         if not self._is_measuring:
-            return {}
+            return state
         for key in list(self._pending):
             self._update_meter(key)
-        return {METERS: {key: torch.tensor(one, device="cpu") for key, one in self._states.items()}}
+        meters = {key: torch.tensor(one, device="cpu") for key, one in self._states.items()}
+        return state | {METERS: meters}
 
     def restore(self, state: Mapping[str, Any]) -> None:
         """Continue from a stepper's ``state``. One without meters keeps the fixed factor."""
         self.reset()
+        self.whole_steps.restore(state)
+        forms = json.loads(state.get(FORMS, "{}"))
+        self._forms = {key: StepForm(form) for key, form in forms.items()}
         if (measurement := self._changes.measurement) is None:
             return
         if METERS in state:

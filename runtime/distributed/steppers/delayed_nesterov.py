@@ -14,7 +14,9 @@ replica that misses a window keeps its old start, and so sends a stale update.
   model, including all local steps.
 - In a loop in which all ranks take every step, DyLU is off, and each window has all ranks.
 
-With ``correct_drift``, a round also carries the changes of the control variates in ``drift.py``.
+A round may also carry the changes of the control variates in ``drift.py``. Only a script's batches
+show whether the ranks share their data. So by default, all replicas begin that correction after the
+round in which one has first reported other batches.
 """
 
 import math
@@ -27,7 +29,7 @@ from typing import Any, cast
 import numpy as np
 import torch
 from torch import Tensor
-from torch.optim import Optimizer
+from torch.optim import LBFGS, Optimizer, SparseAdam
 
 from offbeat.algorithms.compression.contract import is_identity
 from offbeat.algorithms.server.method import Method, StepSize
@@ -56,7 +58,11 @@ from offbeat.runtime.distributed.steppers.replicated_server import ReplicatedSer
 from offbeat.runtime.distributed.steppers.scaling import unscale_gradients
 from offbeat.runtime.distributed.steppers.step_timer import make_step_timer
 from offbeat.runtime.experiment.script_server import Job
-from offbeat.runtime.experiment.training import corrects_drift
+from offbeat.runtime.experiment.training import (
+    DRIFT_NEEDS_GRADIENT,
+    corrects_drift,
+    derives_outer_momentum,
+)
 from offbeat.runtime.gossip.node.formulas import Formula, compute_together, load_program_loop
 
 VECTORS = "x", "m", "total"
@@ -76,13 +82,14 @@ class OuterModel:
         m: The outer momentum.
         total: The sum of the updates since the last momentum step.
         t: The number of updates that have been applied.
+        rule: The outer optimiser's settings.
     """
 
     def __init__(self, setup: Setup, replicas: int) -> None:
         rule, step_size = cast(Method, setup.server_method).rules
         assert isinstance(rule, DelayedNesterov)
         assert isinstance(step_size, StepSize)
-        self._rule = replace(rule, n=rule.n or replicas)
+        self.rule = replace(rule, n=rule.n or replicas)
         self._lr = step_size.lr
         self._sizes = setup.parameters.sizes
         self.x = setup.parameters.copy_parameters()
@@ -113,7 +120,7 @@ class OuterModel:
         The rule is linear, so they follow from applying it to three unit vectors.
         """
         m, total, mean = np.eye(3)
-        rule = replace(self._rule, t=self.t, m=m, total=total)
+        rule = replace(self.rule, t=self.t, m=m, total=total)
         step = sum(self._lr * rule.step(mean * (members / updates)) for _ in range(updates))
         weights: list[list[float]] = np.array([step, m, total]).tolist()
         return weights
@@ -148,12 +155,15 @@ class DelayedNesterovStepper(Stepper, RoundMethod[ServerDetail]):
         self.divider = divider
         self._full_weight = FullWeight(setup.parameters, divider)
         self._drift: DriftCorrection | None = None
-        if corrects_drift(method := setup.server_method):
-            self._drift = DriftCorrection(setup.parameters, method.control_blend)
+        self._may_begin_correction = setup.may_correct_drift and rounds.replicas > 1
+        self._is_batch_shared = self._has_own_data = False
+        if setup.corrects_drift:
+            self._begin_correction()
         self._has_dropped_controls = False  # whether those of a loaded state did not fit
-        sizes = list(map(math.prod, self._processes.shapes)) * (2 if setup.corrects_drift else 1)
-        self._updates = WindowUpdates(Layout(setup.method.compressor, sizes), setup.local_steps)
-        self._updates.corrects_drift = setup.corrects_drift
+        sizes = list(map(math.prod, self._processes.shapes))
+        vectors = [2] if setup.corrects_drift else [1, 2] if self._may_begin_correction else [1]
+        layouts = [Layout(setup.method.compressor, sizes * count) for count in vectors]
+        self._updates = WindowUpdates(layouts, setup.local_steps, setup.corrects_drift)
         rounds.use_updates(self._updates)
         self._detector = EditDetector(setup.parameters)
         self._reports: dict[int, JobReport] = {}  # each worker's latest report
@@ -164,6 +174,18 @@ class DelayedNesterovStepper(Stepper, RoundMethod[ServerDetail]):
         self._is_swapped = False
         self._restart_job()
         self.finish_means()
+
+    def _begin_correction(self) -> None:
+        """Create the control variates, unless they exist or the method has none."""
+        method = self._setup.server_method
+        if self._drift is not None or not (self._may_begin_correction or corrects_drift(method)):
+            return
+        assert derives_outer_momentum(method)
+        self._drift = DriftCorrection(self._parameters, method.control_blend)
+        self._outer.rule.beta = method.find_corrected_momentum(self._setup.is_sgd)
+
+    def note_data(self, is_shared: bool) -> None:
+        self._is_batch_shared = is_shared
 
     # -- Jobs ------------------------------------------------------------------------------------
 
@@ -237,9 +259,12 @@ class DelayedNesterovStepper(Stepper, RoundMethod[ServerDetail]):
         self._detector.begin_step()
 
     def step(self, wrapper: Optimizer, number: int, closure: Closure | None) -> Any:
+        optimizer = self._optimizers.in_use[number]
+        self._has_own_data |= self._may_begin_correction and not self._is_batch_shared
+        if (self._has_own_data or self._drift) and isinstance(optimizer, LBFGS | SparseAdam):
+            self._connection.board.fail_on_all_ranks(DRIFT_NEEDS_GRADIENT)
         if self._drift is None:
             return self._step_locally(wrapper, number, closure)
-        optimizer = self._optimizers.in_use[number]
         indices = self._optimizers.find_indices(optimizer)
         if closure is not None:
             return self._optimizers.step(
@@ -307,8 +332,11 @@ class DelayedNesterovStepper(Stepper, RoundMethod[ServerDetail]):
         """Hand over the job's update, and return how many rounds must end before the next job."""
         parameters, processes, x = self._parameters, self._processes, self._outer.x
         replaced = self._detector.take_replaced() - self._optimizers.find_foreign()
-        seconds, is_replaced, needs_rebase = processes.find_maxima(
-            self._seconds, bool(replaced), self._drift is not None and self._drift.needs_rebase
+        seconds, is_replaced, needs_rebase, has_own_data = processes.find_maxima(
+            self._seconds,
+            bool(replaced),
+            self._drift is not None and self._drift.needs_rebase,
+            self._has_own_data,
         )
         if is_replaced:
             fix = "Call optimizer.synchronize() first, and then load the same weights on all ranks."
@@ -331,6 +359,7 @@ class DelayedNesterovStepper(Stepper, RoundMethod[ServerDetail]):
             processes=processes.weight,
             seconds=seconds,
             needs_rebase=bool(needs_rebase),
+            has_own_data=bool(has_own_data),
         )
         values = np.asarray(processes.collect(update.numpy()))
         if self._drift is not None:
@@ -364,12 +393,17 @@ class DelayedNesterovStepper(Stepper, RoundMethod[ServerDetail]):
     def apply_mean(self, mean: Tensor | None, detail: ServerDetail) -> None:
         """Apply a grace window's updates to the server, and start a new job if one is assigned."""
         server, outer, job = self._server, self._outer, self._job
+        has_controls = mean is not None and len(mean) > len(outer.x)
+        if has_controls:
+            self._begin_correction()
         drift, restarts = self._drift, server.restarts
         if mean is not None:
-            if drift is not None:
+            has_own = any(result.replica == self.rounds.index for result in detail.results)
+            if drift is not None and has_controls:
                 mean, change = mean.view(2, len(outer.x))
-                has_own = any(result.replica == self.rounds.index for result in detail.results)
                 drift.add_round(change, detail.members / server.n, has_own)
+            elif drift is not None and has_own:
+                drift.drop_change()
             frozen = {index for result in detail.results for index in result.frozen}
             outer.clear_momentum(frozen, mean)
             is_in_place = self._start is not outer.x
@@ -377,6 +411,8 @@ class DelayedNesterovStepper(Stepper, RoundMethod[ServerDetail]):
         for result in detail.results:
             server.add_result(result)
         server.end_round(detail)
+        if any(result.report.has_own_data for result in detail.results):
+            self._begin_correction()
         is_asked = any(result.report.needs_rebase for result in detail.results)
         if drift is not None and (is_asked or server.restarts != restarts):
             drift.rebase()
@@ -442,6 +478,8 @@ class DelayedNesterovStepper(Stepper, RoundMethod[ServerDetail]):
 
     def restore(self, state: Entry) -> None:
         saved = state["server"]
+        if any(self._connection.ranks.gather_with_islands("drift" in saved)):
+            self._begin_correction()
         if self._drift is not None:
             self._drift.clear()
         self._load_server(saved | {name: saved[name].to("cpu", copy=True) for name in VECTORS})
@@ -452,7 +490,7 @@ class DelayedNesterovStepper(Stepper, RoundMethod[ServerDetail]):
         self._detector.restore(saved["detector"])
         if self._drift is not None:
             # They add up only if each replica gets its own back. Otherwise all start from zero.
-            fits = saved["drift"]["place"] == self._place and not state.get("is_alone")
+            fits = saved.get("drift", {}).get("place") == self._place and not state.get("is_alone")
             self._has_dropped_controls = not all(self._connection.ranks.gather_with_islands(fits))
             if not self._has_dropped_controls:
                 self._drift.restore(saved["drift"])
@@ -505,8 +543,12 @@ class DelayedNesterovStepper(Stepper, RoundMethod[ServerDetail]):
                 self._drift.load_common(self._drift.common, is_exact=False)
             self._restart_job()
         else:
-            if self._drift is not None:
+            if "control" in state:
+                self._begin_correction()
+            if self._drift is not None and "control" in state:
                 self._drift.load_common(self._scatter(state["control"]), self._is_exact)
+            elif self._drift is not None:
+                self._drift.clear()
             self._load_server(state | {key: self._scatter(state[key]) for key in VECTORS})
         self.finish_means()
         self._has_met = state is None

@@ -1,4 +1,4 @@
-"""The control variates of ``delayed-nesterov-auto(correct_drift=true)`` in a script.
+"""The control variates of "delayed-nesterov-auto" in a script.
 
 ``algorithms/server/nesterov_auto.py`` has the rule. A replica knows only its own control variate
 c_i, and the mean c of all. Each change of c_i travels with a job's update, and the round's mean of
@@ -71,6 +71,11 @@ class DriftCorrection:
         self._common.add_(mean, alpha=factor)
         if has_own and self._sent:  # else this machine's last process has sent it
             self._own += self._sent.popleft()[0]
+
+    def drop_change(self) -> None:
+        """Forget the oldest change that was sent, since its round has had no room for it."""
+        if self._sent and (gap := self._sent.popleft()[1]) is not None:
+            self._gap = gap if self._gap is None else self._gap + gap
 
     def rebase(self) -> None:
         """Take c for this replica's part of the mean, as all replicas must at the same round."""

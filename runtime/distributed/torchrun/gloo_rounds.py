@@ -184,7 +184,8 @@ class GlooRounds:
         if (early := self._early) is not None:
             early.is_outdated = True
         for index, transfer in enumerate(self._transfers):
-            transfer.restore_errors((errors and errors[index]) or {})
+            is_saved = errors is not None and index < len(errors)
+            transfer.restore_errors((errors and is_saved and errors[index]) or {})
 
     def list_scaled_means(self) -> list[PartitionedMean]:
         """Return the all-reduces of the layouts that scale their entries."""

@@ -100,7 +100,7 @@ class StoreRounds:
         self.version = 0
         self.training_phase = ScriptPhase.LOCK_STEP  # the script's phase between meetings
         mean_bytes = parameters.dim * parameters.dtype.itemsize // setup.fragments
-        mean_bytes *= 2 if setup.corrects_drift else 1
+        mean_bytes *= 2 if setup.may_correct_drift else 1
         limit = choose_queue_limit(mean_bytes, int(os.environ.get("LOCAL_WORLD_SIZE", 1)))
         self.mailbox = RoundMailbox(limit, ended_s=time.monotonic())
         self.script = ScriptPlace(partial(getattr, position, "step"))

@@ -88,6 +88,7 @@ class StoreNesterovStepper(DelayedNesterovStepper):
 
     def restore(self, state: Entry) -> None:
         super().restore(state)
+        self._updates.corrects_drift = self._drift is not None  # no round is under way
         self.rounds.restore_errors(None if self._has_dropped_controls else state.get("errors"))
 
 

@@ -285,7 +285,7 @@ def list_runs():
             work = WITH_ARGUMENTS.get(name, name)
             tries = [{"task": task, "work": work} for task in (QUADRATIC, MLP, TORCH)]
             yield f"work-{name}", [{"algorithm": "local-sgd"} | one for one in tries]
-    for name, settings in (*list_special_runs(), *list_midway_runs()):
+    for name, settings in (*list_special_runs(), *list_midway_runs(), *list_converted_runs()):
         yield name, [settings]
 
 
@@ -433,6 +433,28 @@ def list_midway_runs():
     yield "midway-zmq-allreduce-adamw", {"algorithm": "allreduce"} | adamw | real
     for name in ("async-diloco", "async-diloco-compressed", "diloco-ring-compressed"):
         yield f"midway-zmq-{name}", simulated[name] | real
+
+
+def list_converted_runs():
+    """Yield runs whose state release 0.11 converts, since it has corrected their rule."""
+    task = {"task": TIE_FREE}
+    runs = {
+        "shuffled-auto-sgd": ("shuffled-auto", "SGD(lr=0.02, momentum=0.9)"),
+        "asgrad-adamax": ("asgrad", "Adamax(lr=0.01)"),
+        "asgrad-int4-adamw": ("asgrad(compressor=int4)", "AdamW(lr=0.01)"),
+    }
+    for name, (method, optimizer) in runs.items():
+        yield f"converted-{name}", task | {"algorithm": method, "optimizer": optimizer}
+    local = {"algorithm": "delayed-nesterov-auto", "optimizer": "SGD(lr=0.02)"}
+    yield "converted-drift", local
+    yield (
+        "converted-drift-int4-interrupted",
+        local | {"algorithm": "delayed-nesterov-auto(compressor=int4)"},
+    )
+    yield (
+        "converted-drift-impossible",
+        local | {"work": "compressed(topk(0.4), local-steps(steps=3))"},
+    )
 
 
 def interrupt_soon():

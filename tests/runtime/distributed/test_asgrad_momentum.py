@@ -1,7 +1,6 @@
 """The preset "asgrad", against a plain PyTorch loop on the recorded order of arrivals."""
 
 import logging
-import math
 import time
 from copy import deepcopy
 from unittest.mock import patch
@@ -17,65 +16,17 @@ from torch.nn.functional import mse_loss
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 from torch.optim.lr_scheduler import OneCycleLR
 from torch.utils.data import DataLoader, TensorDataset
+from unusual_optimizers import Fading, HeavyBall, Lion, Opaque, UnusualName, as_observer
 
 import offbeat
+from offbeat.algorithms.compression.contract import made
+from offbeat.algorithms.compression.partition import Partition
 from offbeat.runtime.cli.new import new
+from offbeat.runtime.distributed.steppers.gradient_frames import GradientFrames
 from offbeat.runtime.report.recorded import read_rows
-from offbeat.workers.work.optimizers.momentum import StepChanges
+from offbeat.workers.work.optimizers.momentum import StepChanges, StepForm
 
 STEPS = 12
-
-
-class Lion(torch.optim.Optimizer):
-    def __init__(self, parameters, lr=0.003, betas=(0.9, 0.99), weight_decay=0.1):
-        super().__init__(parameters, {"lr": lr, "betas": betas, "weight_decay": weight_decay})
-
-    @torch.no_grad()
-    def step(self):
-        for group in self.param_groups:
-            for p in group["params"]:
-                average = self.state[p].setdefault("exp_avg", torch.zeros_like(p))
-                direction = average.lerp(p.grad, 1 - group["betas"][0]).sign()
-                p -= group["lr"] * (direction + group["weight_decay"] * p)
-                average.lerp_(p.grad, 1 - group["betas"][1])
-
-
-class HeavyBall(torch.optim.Optimizer):
-    """SGD with decoupled weight decay, whose momentum has the name ``key``."""
-
-    key = "momentum"
-
-    def __init__(self, parameters, lr=0.01):
-        super().__init__(parameters, {"lr": lr, self.key: 0.8, "weight_decay": 0.1})
-
-    @torch.no_grad()
-    def step(self):
-        for group in self.param_groups:
-            for p in group["params"]:
-                velocity = self.state[p].setdefault("velocity", torch.zeros_like(p))
-                velocity.mul_(group[self.key]).add_(p.grad)
-                p -= group["lr"] * (velocity + group["weight_decay"] * p)
-
-
-class UnusualName(HeavyBall):
-    key = "friction"
-
-
-class Opaque(HeavyBall):
-    def __init__(self, parameters, secret):
-        super().__init__(parameters)
-
-
-class QuasiHyperbolic(torch.optim.Optimizer):
-    def __init__(self, parameters, lr=0.02, momentum=0.9):
-        super().__init__(parameters, {"lr": lr, "momentum": momentum})
-
-    @torch.no_grad()
-    def step(self):
-        for group in self.param_groups:
-            for p in group["params"]:
-                average = self.state[p].setdefault("exp_avg", torch.zeros_like(p))
-                p -= group["lr"] * average.lerp_(p.grad, 1 - group["momentum"]).lerp(p.grad, 0.3)
 
 
 def make_two_groups(parameters):
@@ -84,6 +35,19 @@ def make_two_groups(parameters):
     return torch.optim.AdamW(groups, 0.01, (0.9, 0.99), weight_decay=0.1)
 
 
+def make_with_hook(parameters):
+    def shrink_weights(optimizer, *_):
+        for p in optimizer.param_groups[0]["params"]:
+            p.data *= 0.99
+
+    optimizer = torch.optim.AdamW(parameters, 0.01)
+    optimizer.register_step_post_hook(shrink_weights)
+    return optimizer
+
+
+# The optimisers that take one step on the mean of N gradients, and the steps that a job is ahead.
+WHOLE = {"Muon": 1.9, "Lion": 1.8, "NAdam": 1.6, "custom": 1.6, "own schedule": 1.8, "hook": 1.8}
+WHOLE |= {"unknown momentum": 1.0, "no trial": 1.6}
 OPTIMIZERS = {
     "AdamW": lambda parameters: torch.optim.AdamW(parameters, 0.01, (0.8, 0.99), weight_decay=0.1),
     "two groups": make_two_groups,
@@ -94,6 +58,11 @@ OPTIMIZERS = {
     "Lion": Lion,
     "NAdam": lambda parameters: torch.optim.NAdam(parameters, 0.01, (0.8, 0.99)),
     "custom": HeavyBall,
+    "own schedule": lambda parameters: Fading(parameters, STEPS),
+    "unknown momentum": UnusualName,
+    "no trial": lambda parameters: Opaque(parameters, 1),
+    "hook": make_with_hook,
+    "large eps": lambda parameters: torch.optim.Adam(parameters, 0.01, (0.8, 0.99), eps=0.1),
     "one cycle": lambda parameters: torch.optim.AdamW(parameters, 0.01),
 }
 
@@ -101,26 +70,40 @@ OPTIMIZERS = {
 def divide_step(optimizer, group, factor):
     """Change a group's options to those of one arrival, and return its momentum."""
     b = group["betas"][0] if "betas" in group else group["momentum"]
-    if isinstance(optimizer, Lion):
-        group["betas"] = b ** (1 / N), group["betas"][1]
-    elif "betas" in group:
+    if "betas" in group:
         group["betas"] = tuple(beta ** (1 / N) for beta in group["betas"])
+        group["eps"] *= factor if group["eps"] > 1e-8 else 1
     else:
         group["momentum"] = b ** (1 / N)
-    if isinstance(optimizer, torch.optim.NAdam):
-        group["momentum_decay"] = math.inf  # its schedule has ended
-    if isinstance(optimizer, torch.optim.SGD | HeavyBall):
         factor = (1 - b ** (1 / N)) / (1 - b)
-    elif not isinstance(optimizer, torch.optim.AdamW | torch.optim.NAdam):
-        factor = 1.0
     group["lr"] *= factor / N
     if not isinstance(optimizer, torch.optim.SGD):  # the decay per step stays as it is
         group["weight_decay"] /= factor
     return b
 
 
+def replay_whole_steps(kind, arrivals):
+    model, inputs, targets = make_problem()
+    parameters = list(model.parameters())
+    optimizer, x = OPTIMIZERS[kind](parameters), parameters_to_vector(parameters).detach()
+    starts, lead = [x], 0
+    for count, (worker, start, _) in enumerate(arrivals, 1):
+        vector_to_parameters(starts[start].clone(), parameters)
+        (mse_loss(model(inputs[worker]), targets[worker]) / N).backward()
+        if count % N == 0:
+            vector_to_parameters(x.clone(), parameters)
+            optimizer.step()
+            model.zero_grad()
+            before, x = x, parameters_to_vector(parameters).detach()
+            lead = WHOLE[kind] * (x - before)
+        starts.append(x + lead)
+    return x
+
+
 def replay(kind, arrivals, cycle_steps=STEPS):
     """Return the model after the ``arrivals``: each worker, its start, and its schedule's step."""
+    if kind in WHOLE:
+        return replay_whole_steps(kind, arrivals)
     model, inputs, targets = make_problem()
     parameters = list(model.parameters())
     optimizer = OPTIMIZERS[kind](parameters)
@@ -171,7 +154,9 @@ def train_script(rank, kind):
     model, inputs, targets = make_problem()
     inner = OPTIMIZERS[kind](list(model.parameters()))
     after_steps, between_batches = [flatten(model).tolist()], []
-    inner.register_step_post_hook(lambda *_: after_steps.append(flatten(model).tolist()))
+    inner.register_step_post_hook(
+        as_observer(lambda *_: after_steps.append(flatten(model).tolist()))
+    )
     optimizer = offbeat.DistributedOptimizer(model, inner, "asgrad")
     cycle = OneCycleLR(optimizer, 0.01, STEPS) if kind == "one cycle" else None
     for step in range(STEPS):
@@ -218,32 +203,180 @@ def list_warnings(rank, is_plain):
 @pytest.mark.parametrize("is_plain", [True, False])
 def test_a_loop_that_cannot_look_ahead_is_told_which_call_it_needs(is_plain, pool):
     warnings = pool.run(list_warnings, is_plain)[0]
-    assert sum("asgrad: outside optimizer.batches()" in text for text in warnings) == is_plain
+    assert sum("outside optimizer.batches(), a gradient" in text for text in warnings) == is_plain
 
 
 def test_without_an_optimiser_or_another_worker_there_is_nothing_to_extrapolate():
     def run(method, workers, **settings):
         return offbeat.run("mlp:digits", method, workers, stop={"steps": 20}, **settings).x
 
-    np.testing.assert_array_equal(run("asgrad", 4), run("shuffled-auto", 4))
+    np.testing.assert_allclose(run("asgrad", 4), run("shuffled(lr=0.025)", 4), rtol=1e-5, atol=1e-7)
     adamw = {"optimizer": "AdamW(lr=0.01)"}
-    np.testing.assert_array_equal(run("asgrad", 1, **adamw), run("shuffled", 1, **adamw))
+    np.testing.assert_array_equal(run("asgrad", 1, **adamw), run("shuffled(lr=1)", 1, **adamw))
 
 
-@pytest.mark.parametrize(
-    ("factory", "text"),
-    [
-        (UnusualName, 'finds no "momentum"'),
-        (QuasiHyperbolic, "do not show a momentum that can be extrapolated"),
-        (torch.optim.Adagrad, 'finds no "momentum"'),
-        (lambda parameters: Opaque(parameters, 1), "turns off the momentum of Opaque"),
-    ],
-)
-def test_a_momentum_that_is_not_understood_gets_the_earlier_rule_and_a_note(factory, text):
-    found, earlier = (simulate(method, factory) for method in ("asgrad", "shuffled-auto"))
-    np.testing.assert_array_equal(found.x, earlier.x)
-    assert sum(text in note for note in found.notes) == 1
-    assert '"asgrad" keeps the momentum' in earlier.notes[0]
+def test_shuffled_auto_is_another_name():
+    found, expected = (simulate(name, make_two_groups).x for name in ("shuffled-auto", "asgrad"))
+    np.testing.assert_array_equal(found, expected)
+
+
+# -- What needs whole steps ----------------------------------------------------------------------
+
+
+def move_rare_weights(rank, method, kind):
+    """Return how far the weights move that only rank 0 has a gradient for."""
+    torch.manual_seed(0)
+    model = nn.ModuleList(nn.Embedding(2, 3, sparse=kind == "sparse") for _ in range(2))
+    make = torch.optim.SparseAdam if kind == "sparse" else torch.optim.Adam
+    start, inner = flatten(model).copy(), make(list(model.parameters()), 0.01)
+    with offbeat.DistributedOptimizer(model, inner, method) as optimizer:
+        for _ in range(30):
+            for _ in optimizer.batches(lambda: 0):
+                optimizer.zero_grad()
+                sum(table(torch.tensor(0)).sum() for table in model[: 1 + (rank == 0)]).backward()
+                optimizer.step()
+    return (start - flatten(model))[6:9].mean().item()
+
+
+@pytest.mark.parametrize("kind", ["sparse", "unused"])
+def test_weights_with_rare_gradients_move_nearly_as_far_as_under_ddp(kind, pool):
+    """DDP moves them by 0.3. Some means have two gradients of rank 0, and some none."""
+    assert all(0.18 < way < 0.33 for way in pool.run(move_rare_weights, "asgrad", kind))
+
+
+def count_hook_calls(rank, first_step):
+    """Return the last weights, and the calls of a hook that only rank 1 registers, and late."""
+    model, inputs, targets = make_problem()
+    inner, calls = OPTIMIZERS["AdamW"](model.parameters()), []
+    with offbeat.DistributedOptimizer(model, inner, "asgrad") as optimizer:
+        for step in range(30):
+            if (rank, step) == (1, first_step):
+                inner.register_step_post_hook(lambda *_: calls.append(0))
+            for _ in optimizer.batches(lambda: 0):
+                model.zero_grad()
+                mse_loss(model(inputs[rank]), targets[rank]).backward()
+                optimizer.step()
+        optimizer.synchronize()
+        return (
+            flatten(model).tolist(),
+            len(calls),
+            float(inner.state[next(model.parameters())]["step"]),
+        )
+
+
+@pytest.mark.parametrize("first_step", [0, 10])
+def test_a_hook_of_one_rank_runs_about_once_per_step_and_the_replicas_stay_equal(first_step, pool):
+    weights, calls, steps = zip(*pool.run(count_hook_calls, first_step), strict=True)
+    assert weights == (weights[0],) * N
+    assert 30 - first_step - 2 <= calls[1] < 30 - first_step + 4 * N
+    assert steps == pytest.approx([30] * N, abs=1)
+
+
+def resume_within_a_step(rank, method):
+    """Return the weights of a run that is saved with an incomplete mean, and of its resume."""
+    ends, saved = [], None
+    for _ in range(2):
+        model, inputs, targets = make_problem()
+        with offbeat.DistributedOptimizer(model, Lion(model.parameters()), method) as optimizer:
+            for steps in (3 + (rank == 0), 5):
+                if steps != 5 and saved is not None:
+                    optimizer.load_state_dict(saved)
+                    continue
+                for _ in range(steps):
+                    model.zero_grad()
+                    mse_loss(model(inputs[rank]), targets[rank]).backward()
+                    optimizer.step()
+                optimizer.synchronize()
+                saved = saved or save_and_load(optimizer.state_dict())
+        ends.append(flatten(model).tolist())
+    return ends
+
+
+@pytest.mark.parametrize("method", ["asgrad", "asgrad(compressor=int4)"])
+def test_a_resume_keeps_an_incomplete_mean_and_the_scales(method, pool):
+    for whole, resumed in pool.run(resume_within_a_step, method):
+        assert whole == resumed
+
+
+# -- Small entries and perturbations -------------------------------------------------------------
+
+ROW_WEIGHTS = torch.tensor([1, 1e-4] * 4)
+
+
+def make_rows_problem():
+    torch.manual_seed(0)
+    model, teacher, inputs = (
+        nn.Linear(16, 8, bias=False),
+        torch.randn(8, 16) / 4,
+        torch.randn(4096, 16),
+    )
+    return model, teacher, TensorDataset(inputs, inputs @ teacher.T + torch.randn(4096, 8) / 2)
+
+
+def weigh_rows(outputs, targets):
+    return ((outputs - targets).square() * ROW_WEIGHTS).mean()
+
+
+def train_small_rows(rank):
+    model, teacher, data = make_rows_problem()
+    loader = DataLoader(data, batch_sampler=offbeat.SharedBatchSampler(data, 16))
+    inner = torch.optim.Adam(model.parameters(), 0.01)
+    with offbeat.DistributedOptimizer(model, inner, "asgrad(compressor=int4)") as optimizer:
+        for _ in range(120):
+            for inputs, targets in optimizer.batches(loader):
+                optimizer.zero_grad()
+                weigh_rows(model(inputs), targets).backward()
+                optimizer.step()
+    return (model.weight.detach() - teacher).square().sum(1)
+
+
+def test_int4_trains_the_outputs_whose_loss_has_a_small_weight(pool):
+    model, teacher, data = make_rows_problem()
+    task, stop = offbeat.TorchTask(model, weigh_rows, data, batch=16), {"steps": 120 * N}
+    result = offbeat.run(task, "asgrad(compressor=int4)", N, optimizer="Adam(lr=0.01)", stop=stop)
+    simulated = (result.model().weight.detach() - teacher).square().sum(1)
+    for errors in simulated, pool.run(train_small_rows)[0]:
+        assert errors[1::2].mean() < 5 * errors[::2].mean() < 0.1
+
+
+def test_after_a_lost_frame_all_skip_its_sender_until_that_starts_again():
+    partition = Partition(made("int4"), [256], np.dtype("float32"), 1, scales_entries=True)
+    sender, receiver = (GradientFrames(partition, has_values=True) for _ in range(2))
+    gradient = torch.linspace(-1, 1, 256)
+
+    def send():
+        return sender.sent, torch.from_numpy(sender.encode(gradient, None))
+
+    (first, frame), _, (third, _) = send(), send(), send()
+    assert receiver.accept(0, first)
+    receiver.decode(0, frame)
+    assert not receiver.accept(0, third)
+    sender.restart_encoder()
+    for _ in range(3):
+        earlier, frame = send()
+        assert receiver.accept(0, earlier)
+        np.testing.assert_allclose(receiver.decode(0, frame), gradient, atol=0.2)
+
+
+def perturb_weights(rank, method):
+    torch.manual_seed(0)
+    model = nn.Linear(32, 8)
+    inner = torch.optim.AdamW(model.parameters(), 0.01)
+    with offbeat.DistributedOptimizer(model, inner, method) as optimizer:
+        for _ in range(12):
+            for inputs in optimizer.batches(lambda: torch.randn(8, 32)):
+                model.weight.data += (move := 0.05 * torch.randn(8, 32))
+                optimizer.zero_grad()
+                (model(inputs) - 1).square().mean().backward()
+                model.weight.data -= move
+                optimizer.step()
+    return flatten(model).tolist()
+
+
+@pytest.mark.parametrize("method", ["asgrad", "async-allreduce(overlap=true)"])
+def test_a_perturbation_that_is_subtracted_again_is_no_edit(method, pool):
+    first, *others = pool.run(perturb_weights, method)
+    assert others == [first] * (N - 1)
 
 
 # -- Rounded weights -----------------------------------------------------------------------------
@@ -254,7 +387,9 @@ def push_weights(rank, dtype, name, options):
     model = nn.Linear(8, 1, bias=False).to(dtype)
     nn.init.ones_(model.weight)
     inner, server = getattr(torch.optim, name)(model.parameters(), **options), [1.0]
-    inner.register_step_post_hook(lambda *_: server.append(model.weight.float().mean().item()))
+    inner.register_step_post_hook(
+        as_observer(lambda *_: server.append(model.weight.float().mean().item()))
+    )
     seen = []
     with offbeat.DistributedOptimizer(model, inner, "asgrad") as optimizer:
         for _ in range(40):
@@ -284,7 +419,7 @@ def test_a_bfloat16_average_still_forgets_on_many_workers():
     optimizer = torch.optim.SGD([weight], 0.1, momentum=0.9)
     for gradient in [1.0] * 64 + [0.0] * 64 * 20:  # one step's gradients, and then twenty steps
         weight.grad = torch.full_like(weight, gradient)
-        with StepChanges(parts=64, spreads_momentum=True).apply_to(optimizer):
+        with StepChanges(parts=64, form=StepForm.SHORT).apply_to(optimizer):
             optimizer.step()
     assert optimizer.state[weight]["momentum_buffer"].max() < 64 * 0.9**20
 
@@ -298,7 +433,7 @@ def read_applied_gradients(rank, is_shared):
     sampler = {"batch_sampler": offbeat.SharedBatchSampler(data, 1)} if is_shared else {}
     loader, inner = DataLoader(data, **sampler), torch.optim.SGD(model.parameters(), 0.01, 0.9)
     applied, counts = [], []
-    inner.register_step_pre_hook(lambda *_: applied.append(model.weight.grad.item()))
+    inner.register_step_pre_hook(as_observer(lambda *_: applied.append(model.weight.grad.item())))
     with offbeat.DistributedOptimizer(model, inner, "asgrad", balance="micro-batches") as optimizer:
         for _ in range(10):
             for micro_batches in optimizer.batches(loader, accumulate=4):
@@ -331,7 +466,7 @@ def test_the_simulator_weights_a_divided_step_as_a_script_does(is_shuffled):
     def make_optimizer(parameters):
         optimizer = torch.optim.SGD(parameters, 0.01, 0.9)
         (weight,) = optimizer.param_groups[0]["params"]
-        optimizer.register_step_pre_hook(lambda *_: applied.append(weight.grad.item()))
+        optimizer.register_step_pre_hook(as_observer(lambda *_: applied.append(weight.grad.item())))
         return optimizer
 
     settings = {"balance": "micro-batches", "optimizer": make_optimizer, "stop": {"steps": 60}}
@@ -409,8 +544,6 @@ def find_spike(folder, method, seed):
 
 
 @pytest.mark.wide
-def test_the_starter_has_no_spike_in_eight_seeds_and_shuffled_auto_has(tmp_path):
+def test_the_starter_has_no_spike_in_eight_seeds(tmp_path):
     spikes = [find_spike(tmp_path / f"new-{seed}", "asgrad", seed) for seed in range(8)]
     assert max(spikes) < 0.05
-    earlier = (find_spike(tmp_path / f"old-{seed}", "shuffled-auto", seed) for seed in range(8))
-    assert any(spike > 0.05 for spike in earlier)

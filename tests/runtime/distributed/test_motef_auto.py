@@ -24,10 +24,10 @@ CASES = [
     ("SGD", {"lr": 0.01, "momentum": 0.8}, {"lr": 0.01, "momentum": 0.8}),
 ]
 METHODS = [
-    ("motef-auto(rate=fixed)", "motef(gamma=1, compressor=int4)"),
+    ("motef-auto(rate=fixed)", "motef(lr=1, gamma=1, compressor=int4)"),
     (
         "motef-auto(compressor=int1, rate=fixed)",
-        "motef(gamma=0.5, compressor='blocks(scaled-sign, 128)')",
+        "motef(lr=1, gamma=0.1, compressor='blocks(scaled-sign, 128)')",
     ),
 ]
 

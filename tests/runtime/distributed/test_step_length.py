@@ -1,7 +1,8 @@
-"""The measured length of the steps of "motef-auto" and "shuffled-auto"."""
+"""The measured length of the steps of "motef-auto" and "asgrad"."""
 
 import logging
 import shutil
+from functools import partial
 from unittest.mock import patch
 
 import numpy as np
@@ -9,13 +10,13 @@ import pytest
 import torch
 from forked_launches import launch_functions
 from gossip_ranks import N, flatten, make_problem, save_and_load
-from server_script import PlainFactor
 from simulated_device import Event
 from strict_group import open_strict_group, simulate_cuda
 from torch import nn
 from torch.nn.functional import mse_loss
 from torch.utils.data import TensorDataset
 from transfers import ignore_queued_copies
+from unusual_optimizers import Fading, UnusualName, as_observer
 
 import offbeat
 from offbeat.runtime.distributed.comm.ranks import Ranks, list_island_groups
@@ -24,11 +25,12 @@ from offbeat.runtime.distributed.peers.disk.saved_state import StateFolder
 from offbeat.runtime.distributed.steppers.changed_steps import ShardSampler
 from offbeat.workers.work import torch_steps
 from offbeat.workers.work.mean_optimizer import MeanOptimizer
+from offbeat.workers.work.optimizers.momentum import StepChanges
 from offbeat.workers.work.optimizers.step_length import READINGS, Readings
 
 ADAM = {"lr": 0.01, "betas": [0.8, 0.99], "weight_decay": 0.1}
 MOTEF = "motef-auto(compressor=identity)"
-PRESETS = [MOTEF, "asgrad", "shuffled-auto"]
+PRESETS = [MOTEF, "asgrad"]
 STEPS = 12
 GPU = "cuda:1"
 
@@ -153,21 +155,6 @@ def test_an_oscillation_lowers_the_factor_as_in_a_plain_loop_also_after_a_resume
     assert result.final["rate_factor"] == pytest.approx(factors.mean().item())
 
 
-def test_the_simulated_server_equals_a_plain_loop():
-    result, server, factor = (
-        simulate("shuffled-auto", steps=40),
-        PlainWorker(),
-        PlainFactor(N, 0.99),
-    )
-    history = [nn.utils.parameters_to_vector(server.model.parameters()).detach()]
-    for _, worker, _, start, *_ in result.trace.astype(int):
-        gradient = server.compute_gradient(history[start], worker)
-        history.append(server.step(history[-1], gradient, 0.01 / N, factor.value))
-        factor.add(gradient)
-    np.testing.assert_allclose(result.x, history[-1], atol=1e-12)
-    assert 1.2 < result.final["rate_factor"] == pytest.approx(factor.value)
-
-
 def test_at_a_low_rate_the_presets_make_the_progress_of_ddp():
     def find_fall(method, steps, **settings):
         optimizer, stop = "AdamW(lr=0.0005)", {"steps": steps}
@@ -208,8 +195,8 @@ def test_a_resumed_script_ends_with_the_same_weights(method, dtype, pool):
         assert whole == resumed
 
 
-@pytest.mark.parametrize("name", ["motef-auto", "shuffled-auto"])
-def test_a_state_keeps_the_fixed_rule_unless_the_script_asks_for_the_other(name, pool):
+def test_a_state_keeps_the_fixed_rule_unless_the_script_asks_for_the_other(pool):
+    name = "motef-auto"
     whole, kept = pool.run(train_with_a_resume, f"{name}(rate=fixed)", name)[0]
     _, changed = pool.run(train_with_a_resume, f"{name}(rate=fixed)", f"{name}(rate=measured)")[0]
     assert whole == kept != changed
@@ -352,7 +339,7 @@ def push_constantly(rank, method, dtype):
     model = nn.Linear(8, 1, bias=False).to(dtype)
     nn.init.ones_(model.weight)
     inner, seen = torch.optim.AdamW(model.parameters(), 2**-8, weight_decay=0), []
-    inner.register_step_post_hook(lambda *_: seen.append(model.weight.min().item()))
+    inner.register_step_post_hook(as_observer(lambda *_: seen.append(model.weight.min().item())))
     with wrap(model, inner, method) as optimizer:
         for _ in range(24):
             model.weight.grad = torch.ones_like(model.weight)
@@ -406,28 +393,45 @@ class Opaque(Summing):
     [
         (MOTEF, Summing, {"lr": 0.01 / 0.2, "weight_decay": 0.1 * 0.2}),
         (MOTEF, Averaging, {"lr": 0.01, "weight_decay": 0.1}),
-        ("shuffled-auto", Summing, {"lr": 0.01 / 0.36, "weight_decay": 0.1 * 0.36}),
-        ("shuffled-auto", Averaging, {"lr": 0.01, "weight_decay": 0.1}),
     ],
 )
 def test_an_unknown_optimiser_keeps_the_length_of_its_steps(method, cls, options):
     found = simulate(method, lambda parameters: cls(parameters, weight_decay=0.1))
-    spelled_out = "motef(gamma=1, lam=0.2, compressor=identity)" if method == MOTEF else method
+    spelled_out = "motef(gamma=1, lam=0.2, compressor=identity)"
     expected = simulate(spelled_out, lambda parameters: Summing(parameters, momentum=0, **options))
     np.testing.assert_allclose(found.x, expected.x, atol=1e-12)
     assert not any(cls.__name__ in note for note in found.notes[1:])
 
 
+@pytest.mark.parametrize("factory", [lambda parameters: Opaque(parameters, 1), UnusualName])
+def test_an_optimiser_that_trials_cannot_explain_keeps_its_own_momentum(factory):
+    found = simulate(MOTEF, factory)
+    np.testing.assert_array_equal(
+        found.x, simulate("beer(gamma=1, compressor=identity)", factory, topology="ring").x
+    )
+
+
 @pytest.mark.parametrize(
-    ("method", "factory", "text"),
+    "factory",
     [
-        ("shuffled-auto", lambda parameters: Opaque(parameters, 1), "multiply its rate by 5"),
-        ("shuffled-auto(rate=fixed)", Summing, "5 times shorter"),
-        ("motef", Summing, "5 times shorter"),
+        partial(Fading, total=100, eps=0.01),
+        partial(torch.optim.NAdam, eps=0.1, weight_decay=0.1, decoupled_weight_decay=True),
     ],
 )
-def test_a_run_says_if_its_steps_may_be_shorter_without_momentum(method, factory, text):
-    assert sum(text in note for note in simulate(method, factory, steps=1).notes) == 1
+def test_the_factor_scales_a_large_eps_and_leaves_a_decoupled_decay(factory):
+    def step(factor):
+        """Return the weights after steps on gradients that are so many times DDP's."""
+        weight = nn.Parameter(torch.ones(3, dtype=torch.float64))
+        optimizer = factory([weight])
+        for _ in range(5):
+            weight.grad = factor * torch.tensor([0.0, 0.05, 5.0], dtype=torch.float64)
+            with StepChanges(rate_factor=factor).apply_to(optimizer):
+                optimizer.step()
+        return 1 - weight.detach()
+
+    ddp, found = step(1.0), step(0.25)
+    assert found[0].item() == pytest.approx(ddp[0].item(), rel=1e-3)  # it only decays
+    np.testing.assert_allclose((found - found[0])[1:], 0.25 * (ddp - ddp[0])[1:], rtol=0.01)
 
 
 class Trusting(torch.optim.Optimizer):
@@ -459,12 +463,6 @@ def test_under_motef_a_trust_ratio_takes_the_place_of_the_factor():
     assert without_ratio.final["rate_factor"] < 1
 
 
-def test_asgrad_keeps_the_factor_with_a_trust_ratio_and_says_that_it_may_be_too_small():
-    result = simulate("shuffled-auto", Trusting)
-    assert result.final["rate_factor"] > 1
-    assert "With a trust ratio" in result.notes[0]
-
-
 # -- SGD -----------------------------------------------------------------------------------------
 
 
@@ -482,14 +480,23 @@ def descend_bowl(rank, method, lr):
             ((model.weight - 0.01 * (rank - 1.5)).square().sum() / 2).backward()
             optimizer.step()
         weight = abs(model.weight.item())  # the rank's own, since a mean hides a disagreement
-    return weight, [call.args[-1] for call in warn.call_args_list if "SGD" in str(call.args[-1])]
+    return weight, [call.args[-1] for call in warn.call_args_list if "lr=" in str(call.args[-1])]
 
 
-@pytest.mark.parametrize("name", ["motef-auto", "shuffled-auto"])
-def test_sgd_is_limited_at_a_rate_that_is_stable_only_under_ddp(name, pool):
+@pytest.mark.parametrize("kind", [torch.optim.SGD, Summing], ids=["short", "whole"])
+def test_asgrad_limits_a_rate_that_is_stable_only_under_ddp(kind):
+    def descend(method):
+        optimizer, stop = partial(kind, lr=1.0, momentum=0.9), {"steps": 300}
+        return offbeat.run("quadratic(5)", method, N, optimizer=optimizer, stop=stop).metrics
+
+    limited, fixed = descend("asgrad"), descend("shuffled-auto(rate=fixed)")
+    assert limited[-1]["loss"] <= limited[0]["loss"] < 1e4 < fixed[-1]["loss"]
+
+
+def test_sgd_is_limited_at_a_rate_that_is_stable_only_under_ddp(pool):
     """With a momentum of 0.9, DDP converges up to a rate of 3.8."""
-    fixed, _ = pool.run(descend_bowl, f"{name}(rate=fixed)", 1.0)[0]
-    limited, warnings = pool.run(descend_bowl, name, 1.0)[0]
+    fixed, _ = pool.run(descend_bowl, "motef-auto(rate=fixed)", 1.0)[0]
+    limited, warnings = pool.run(descend_bowl, "motef-auto", 1.0)[0]
     assert limited < 1 < 1e4 < fixed
     assert [text[-11:] for text in warnings] == ["try lr=0.5."]
 
@@ -502,5 +509,5 @@ def test_a_stable_rate_of_sgd_stays_as_it_is(name, pool):
 
 def test_a_run_that_diverges_all_the_same_says_so_and_names_a_rate(caplog):
     simulate("shuffled-auto", "SGD(lr=40, momentum=0.9)", steps=24)
-    assert "SGD diverges at lr=40" in caplog.text
+    assert "the run diverges at lr=40" in caplog.text
     assert "Start again with lr=10" in caplog.text

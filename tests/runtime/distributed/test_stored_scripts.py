@@ -1,6 +1,6 @@
 """Scripts that a release has stored in mid-training continue to the numbers of that release.
 
-A preset whose rule changes must therefore keep the earlier rule for such a state.
+Only "shuffled-auto" continues by another rule, since its own was faulty.
 ``tests/compat/tools/write_script_states.py`` has written the fixtures.
 """
 
@@ -15,7 +15,9 @@ import pytest
 import torch
 from compat.tools.write_script_states import STOPPED_RUNS
 from forked_launches import launch_functions
+from gossip_ranks import save_and_load
 
+import offbeat
 from offbeat.runtime.distributed.peers.disk.saved_state import StateFolder
 from offbeat.workers.work.optimizers.step_length import READINGS, Readings
 
@@ -23,16 +25,51 @@ COMPAT = Path(__file__).parents[2] / "compat"
 RELEASES = sorted(
     path.name.removesuffix("-presets.pt") for path in COMPAT.glob("optimizer_states/*-presets.pt")
 )
+KEPT = [preset for preset in scripts.PRESETS if preset != "shuffled-auto"]
 TOLERANCE = 1e-9  # a rate that differs by 1% moves these weights by more than 1e-4
 
 
 @pytest.mark.parametrize("release", RELEASES)
-@pytest.mark.parametrize("preset", scripts.PRESETS)
+@pytest.mark.parametrize("preset", KEPT)
 def test_the_state_dicts_of_a_preset_continue_by_their_releases_rule(release, preset, pool):
     path = COMPAT / "optimizer_states" / f"{release}-presets.pt"
     states, expected = torch.load(path, weights_only=True)[preset]
     found = pool.run(scripts.continue_state_dicts, preset, states)
     np.testing.assert_allclose(found, expected, rtol=0, atol=TOLERANCE)
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_the_state_dicts_of_shuffled_auto_continue_with_momentum_at_about_its_pace(release, pool):
+    path = COMPAT / "optimizer_states" / f"{release}-presets.pt"
+    states, expected = torch.load(path, weights_only=True)["shuffled-auto"]
+    found = pool.run(scripts.continue_state_dicts, "shuffled-auto", states)
+    start = torch.cat([weights.flatten() for weights in states[0]["model"].values()]).numpy()
+    assert found == [found[0]] * len(found)
+    assert 0.5 < np.linalg.norm(found[0] - start) / np.linalg.norm(expected[0] - start) < 1.5
+
+
+def continue_paper_form(rank, name):
+    """Return the losses when a paper's form is saved, and after its bare name has continued."""
+    paper = f"{name}(lr={0.7 if name == 'dylu' else 1})"
+    saved, losses = None, []
+    for method in paper, name:
+        model = scripts.build_model()
+        inner = torch.optim.AdamW(model.parameters(), 0.002)
+        graph = "ring" if name == "motef" else None
+        with offbeat.DistributedOptimizer(model, inner, method, graph) as optimizer:
+            if saved is not None:
+                optimizer.load_state_dict(saved)
+            for step in range(16):
+                scripts.take_step(model, optimizer, rank, step)
+            saved = save_and_load(optimizer.state_dict())
+        losses.append(sum(scripts.compute_loss(model, one, 0).item() for one in range(4)))
+    return losses
+
+
+@pytest.mark.parametrize("name", ["shuffled", "dylu", "motef"])
+def test_a_bare_name_continues_the_state_that_it_has_saved_in_its_papers_form(name, pool):
+    before, after = pool.run(continue_paper_form, name)[0]
+    assert after < before
 
 
 @pytest.fixture
@@ -54,7 +91,7 @@ def copy_stored_run(release, name, folder):
 
 # AsGrad's measured factor follows the order of the gradients, which depends on real time.
 MEASURED_ASGRAD = [("shuffled-auto", release) for release in RELEASES if release != "0.7.0"]
-REPEATABLE = [case for case in product(scripts.PRESETS, RELEASES) if case not in MEASURED_ASGRAD]
+REPEATABLE = list(product(KEPT, RELEASES))
 
 
 @pytest.mark.parametrize(("preset", "release"), MEASURED_ASGRAD)

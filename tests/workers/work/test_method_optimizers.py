@@ -148,9 +148,11 @@ def test_a_cycling_scheduler_does_not_bring_the_momentum_back():
 
 
 def test_a_server_names_the_momentum_that_suits_its_workers():
-    (note,) = list_notes("shuffled", "AdamW", 16)
+    (note,) = list_notes("shuffled(lr=1)", "AdamW", 16)
     assert "16 workers" in note
-    assert not list_notes("shuffled", f"AdamW({note.partition('Try ')[2].rstrip('.')})", 16)
+    assert not list_notes(
+        "shuffled(lr=1)", f"AdamW({note.partition('Try ')[2].split(', or')[0]})", 16
+    )
     assert not list_notes("sgd", "AdamW", 16)
     assert not list_notes("rennala", "AdamW", 16)
 

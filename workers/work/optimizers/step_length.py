@@ -1,4 +1,4 @@
-"""Measures how long the steps of "asgrad", "shuffled-auto" and "motef-auto" should be.
+"""Measures how long the steps of "asgrad" and "motef-auto" should be.
 
 Under DistributedDataParallel, Adam divides by the root mean square of the *mean* gradient. Here it
 divides by that of whatever it is given, so its rate is multiplied by
@@ -14,9 +14,9 @@ At a high rate, MoTEF's neighbours oscillate against each other, which would pas
 keep the factor high. So when V points against the last V, the factor falls to its value for pure
 noise, sqrt(lam / (2 - lam)), and from then on it rises only slowly.
 
-SGD needs no such factor. But delays and sparse graphs lower its largest stable rate, above which
-the gradients reverse their direction and grow. The rate is then limited, and the limit rises again
-slowly.
+SGD needs no such factor, and nor does a whole step on a mean. But delays and sparse graphs lower
+their largest stable rate, above which the gradients reverse their direction and grow. The rate is
+then limited, and the limit rises again slowly.
 
 All norms are estimated from a fixed sample of the entries, on the host. A step's factor follows
 from the steps before it, so that the sample can leave a GPU in the meantime. The factor needs no
@@ -34,11 +34,11 @@ from numpy.typing import NDArray
 from offbeat.workers.work.optimizers.momentum import (
     Measurement,
     StepChanges,
+    StepForm,
     find_noise_factor,
-    read_momentum,
-    takes_measured_factor,
 )
-from offbeat.workers.work.optimizers.spread_momentum import DIGITS
+from offbeat.workers.work.optimizers.short_steps import DIGITS
+from offbeat.workers.work.optimizers.trial_steps import StepTraits, find_traits, read_momentum
 
 if TYPE_CHECKING:
     from torch.optim import Optimizer
@@ -110,7 +110,7 @@ class StepOptions(NamedTuple):
 
     Attributes:
         is_measured: For each of the model's tensors, whether the factor applies to it.
-        beta: The weight of the past in the optimiser's second moment; None for SGD.
+        beta: The weight of the past in the optimiser's second moment; None if the rate is limited.
         corrects_start: Whether the optimiser's own momentum would not have started at zero.
         lr: The rate of SGD's first group, before it is limited.
     """
@@ -122,33 +122,23 @@ class StepOptions(NamedTuple):
 
 
 def read_step_options(
-    optimizer: "Optimizer",
-    parameters: Sequence[object],
-    is_tracked: bool,
-    changes: StepChanges | None = None,
+    optimizer: "Optimizer", parameters: Sequence[object], changes: StepChanges
 ) -> StepOptions | None:
     """Return the optimiser's options now, or None if its steps need no factor, as Lion's do not."""
-    from torch.optim import SGD
-
-    step = changes or StepChanges()
-
-    def is_averaged(group: Mapping[str, Any]) -> bool:
-        return is_tracked or read_momentum(step.list_betas(optimizer, group)) > 0
-
     groups = [group for group in optimizer.param_groups if group.get("lr") is not None]
-    is_sgd = isinstance(optimizer, SGD)
-    if not is_sgd:
-        groups = [
-            group for group in groups if takes_measured_factor(optimizer, group, is_averaged(group))
-        ]
+    traits = [find_traits(optimizer, group) or StepTraits() for group in groups]
+    is_limited = changes.form is StepForm.WHOLE or all(one.is_linear for one in traits)
+    groups = [
+        group for group, one in zip(groups, traits, strict=True) if is_limited or one.is_adaptive
+    ]
     if not groups:
         return None
     measured = {id(p) for group in groups for p in group["params"]}
     is_measured, first = [id(p) in measured for p in parameters], groups[0]
-    if is_sgd:
+    if is_limited:
         return StepOptions(is_measured, beta=None, lr=float(first["lr"]))
     corrects_start = "betas" in first or not read_momentum(first)
-    beta = _read_second_beta(first | step.list_betas(optimizer, first))
+    beta = _read_second_beta(first | changes.list_betas(first))
     return StepOptions(is_measured, beta, corrects_start)
 
 
@@ -293,7 +283,7 @@ class StepMeter:
         first = self._find_momentum_weight() * self.find_gradient_scale(options)
         max_lr = readings.max_lr or None
         factor = readings.factor or first
-        return changes._replace(rate_factor=factor, max_lr=max_lr, probes_momentum=True)
+        return changes._replace(rate_factor=factor, max_lr=max_lr)
 
     # -- After a step ----------------------------------------------------------------------------
 
@@ -423,12 +413,12 @@ class StepMeter:
         method, lr = self._measurement.method, self._readings.alarm_lr
         if self.alarm == DIVERGED:
             return (
-                f"{method}: SGD diverges at lr={lr:.3g}: its gradients have grown a thousandfold. "
-                f"Start again with lr={lr / 4:.2g} and a warm-up, or clip the gradients."
+                f"{method}: the run diverges at lr={lr:.3g}: its gradients have grown a "
+                f"thousandfold. Start again with lr={lr / 4:.2g} and a warm-up, or clip them."
             )
         cause = "delays" if self._measurement.lam is None else "a sparse graph"
         return (
-            f"{method}: at lr={lr:.3g}, SGD's gradients have begun to oscillate and grow, so its "
+            f"{method}: at lr={lr:.3g}, the gradients have begun to oscillate and grow, so the "
             f"rate is now limited. With {cause}, the largest stable rate is below that of DDP. If "
             f"the loss stays high, try lr={lr / 2:.2g}."
         )

@@ -32,8 +32,9 @@ from offbeat.runtime.distributed.peers.disk.saved_state import (
 from offbeat.runtime.distributed.peers.island import MachineProcesses
 from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings
 from offbeat.runtime.distributed.peers.thread.stages import history
-from offbeat.runtime.distributed.reporting.run_log import TUNABLE_OPTIONS, parse_algorithm
+from offbeat.runtime.distributed.reporting.run_log import TUNABLE_OPTIONS
 from offbeat.runtime.distributed.state.state_codec import StateLayout
+from offbeat.runtime.formats.method_names import parse_algorithm, upgrade_method
 from offbeat.runtime.run.checkpoint import SaveSchedule
 from offbeat.runtime.run.loop_folder import name_state_folder
 
@@ -204,6 +205,7 @@ def _drop_tunable(algorithm: str) -> object:
 
 def check_same_settings(path: Path, saved: Mapping[str, str], own: Mapping[str, str]) -> None:
     """Raise ConfigError if the state at ``path`` is of a run with other settings."""
+    saved = upgrade_method(saved, own)
     for key, value in own.items():
         is_tuned = key == "algorithm" and _drop_tunable(saved[key]) == _drop_tunable(value)
         if saved.get(key) != value and not is_tuned:

@@ -8,6 +8,7 @@ what a script needs to repeat the code after a step. Format 3 adds the meters of
 "shuffled-auto" to the method's state. A state without them continues with the fixed factor.
 It also has the machine's own control variate, and in its preamble how far the run has come.
 Format 4 adds the names of tied weights, and what format 7 of ``state_dicts.py`` adds.
+Format 5 adds what format 8 of that file adds.
 """
 
 import errno

@@ -32,7 +32,7 @@ from offbeat.runtime.distributed.peers.thread.applied_rounds import (
     load_round,
 )
 from offbeat.runtime.distributed.peers.thread.stages import history
-from offbeat.runtime.distributed.reporting.run_log import TUNABLE_OPTIONS, parse_algorithm
+from offbeat.runtime.distributed.reporting.run_log import TUNABLE_OPTIONS
 from offbeat.runtime.distributed.rounds.contract import RoundMethod
 from offbeat.runtime.distributed.state.changed_settings import ChangedSettings
 from offbeat.runtime.distributed.state.context import ReplicaContext
@@ -44,6 +44,7 @@ from offbeat.runtime.distributed.state.script_setup import (
 )
 from offbeat.runtime.distributed.state.script_state import ScriptState
 from offbeat.runtime.distributed.state.state_codec import StateLayout
+from offbeat.runtime.formats.method_names import parse_algorithm
 
 log = logging.getLogger("offbeat")
 

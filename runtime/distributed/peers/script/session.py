@@ -123,7 +123,7 @@ class PeerSession:
         self.island = island = MachineProcesses(setup.parameters, connection.island_transport)
         self.state = MachineState(launch, context, island, method)
         self.script = self.state.script
-        mean_bytes = island.zeros.nbytes // setup.fragments * (2 if setup.corrects_drift else 1)
+        mean_bytes = island.zeros.nbytes // setup.fragments * (2 if setup.may_correct_drift else 1)
         limit = choose_queue_limit(mean_bytes, len(launch.names) if launch.emulation else 1)
         self.mailbox = RoundMailbox(limit, ended_s=clock.read_s())
         self._emulation = find_emulation(launch)

@@ -1,0 +1,113 @@
+"""Encodes this replica's gradients for AsGrad, and decodes those of all replicas.
+
+For an adaptive optimiser, small entries get the finer steps of ``entry_scales.py``. The scales of
+each sender follow from its own earlier frames, so a frame says how many those are. After a frame
+has been lost, all replicas skip that sender's next ones alike, until it has begun again from none.
+"""
+
+import json
+from collections import defaultdict
+from collections.abc import Mapping
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from offbeat.core.array_types import Array
+from offbeat.core.tensors import to_numpy
+from offbeat.runtime.allreduce.buckets import view_on_host
+from offbeat.runtime.distributed.steppers.early_encoder import EarlyEncoder
+
+if TYPE_CHECKING:
+    from offbeat.algorithms.compression.partition import Partition, PartReducer
+
+COUNTS, SCALES = "frame counts", "frame scales"  # in the state that all replicas share
+
+
+class GradientFrames:
+    """A replica's codec. Only a process that ``has_values`` sees the frames' bytes.
+
+    Attributes:
+        encoder: Has the rounding error, which is added to the next gradient.
+        sent: The number of frames from which the encoder's scales follow.
+    """
+
+    def __init__(self, partition: "Partition", has_values: bool) -> None:
+        from offbeat.algorithms.compression.partition import PartReducer
+
+        self._make_codec = partial(PartReducer, partition, 0)
+        self._partition = partition
+        self._has_values = has_values
+        self.encoder = self._make_codec()
+        self.sent = 0
+        self.load_shared({})
+
+    def encode(self, values: Array, early: EarlyEncoder | None) -> NDArray | None:
+        """Return a gradient's bytes, or None in a process that does not send."""
+        self.sent += self._partition.scales_entries
+        if not self._has_values:
+            return None
+        encoded: Array
+        if early is not None and (done := early.finish(values)) is not None:
+            encoded, self.encoder = done
+        else:
+            encoded = self.encoder.encode(view_on_host(values))
+        data, rows = to_numpy(encoded), self._partition.format
+        with np.errstate(all="ignore"):
+            self.encoder.advance_scales(encoded)
+            if len(data) and not rows.is_exact and rows.has_overflow(data.reshape(-1, rows.nbytes)):
+                self.encoder.clear_errors()
+        return data
+
+    def accept(self, sender: int, earlier: int) -> bool:
+        """Count a frame that follows so many ``earlier`` ones; return whether it decodes."""
+        if not self._partition.scales_entries:
+            return True
+        if not earlier:
+            self._decoders.pop(sender, None)
+        elif earlier != self._counts.get(sender):
+            self._counts.pop(sender, None)
+            return False
+        self._counts[sender] = earlier + 1
+        return True
+
+    def decode(self, sender: int, frame: Tensor) -> Array | None:
+        """Return the gradient in a frame that was accepted; None in a process without values."""
+        return self._decoders[sender].decode(view_on_host(frame)) if self._has_values else None
+
+    def restart_encoder(self) -> None:
+        """Forget the rounding error and the scales of this replica."""
+        self.encoder.restore({})
+        self.sent = 0
+
+    def read_own(self) -> dict[str, Tensor]:
+        """Return the encoder's state."""
+        arrays = self.encoder.state() | {"sent": np.array([self.sent])}
+        return {name: torch.from_numpy(array) for name, array in arrays.items()}
+
+    def load_own(self, state: Mapping[str, Tensor]) -> None:
+        """Load what ``read_own`` has returned on this replica."""
+        self.encoder.restore({name: one for name, one in state.items() if name != "sent"})
+        self.sent = int(state["sent"]) if "sent" in state and self.encoder.dump_scales() else 0
+
+    def read_shared(self) -> dict[str, Any]:
+        """Return the scales of all senders, if there are any."""
+        if not self._counts:
+            return {}
+        scales = {
+            str(sender): torch.from_numpy(np.frombuffer(decoder.dump_scales(), np.uint8).copy())
+            for sender, decoder in self._decoders.items()
+        }
+        return {COUNTS: json.dumps(sorted(self._counts.items())), SCALES: scales}
+
+    def load_shared(self, state: Mapping[str, Any]) -> None:
+        """Load what ``read_shared`` has returned on any replica, unless the compressor differs."""
+        self._decoders: dict[int, PartReducer] = defaultdict(self._make_codec)
+        self._counts: dict[int, int] = {}
+        if self._partition.scales_entries and COUNTS in state:
+            self._counts = dict(json.loads(state[COUNTS]))
+            for sender, data in state[SCALES].items():
+                self._decoders[int(sender)].load_scales(to_numpy(data).tobytes())
