@@ -13,7 +13,7 @@ EYE = torch.eye(N, dtype=torch.float64)
 RING = (EYE + EYE.roll(1, 0) + EYE.roll(-1, 0)) / 3
 COMPRESSED = f"gamma={GAMMA}, compressor='topk({KEPT})'"
 TRACKING = {
-    "motef": f"motef({COMPRESSED})",
+    "motef": f"motef(lr=1, {COMPRESSED})",
     "motef-vr": f"motef-vr({COMPRESSED})",
     "beer": f"beer({COMPRESSED})",
     "dsgt": "dsgt(order=combine-then-adapt)",

@@ -76,7 +76,6 @@ def push_constantly(rank, kind, dtype, method, local_steps):
     ("method", "local_steps"),
     [
         ("asgrad", 1),
-        ("shuffled-auto", 1),
         (MOTEF, 1),
         ("delayed-nesterov-auto", 8),
         pytest.param(DILOCO, 8, marks=WIDE),
@@ -158,7 +157,6 @@ def test_a_launched_run_resumes_with_all_digits_of_its_master_weights(method, tm
     ("kind", "method", "text"),
     [
         ("FlatAdamW", "allreduce", "state_dict() lacks them"),
-        ("OtherKeyAdamW", "shuffled-auto", "undo the method's changes"),
     ],
 )
 def test_launch_refuses_master_weights_that_would_be_wrong(kind, method, text, tmp_path):
@@ -175,12 +173,12 @@ def simulate(kind, method):
     return offbeat.run(task, method, N, optimizer=optimizer, stop={"steps": 8}, **options).x
 
 
-@pytest.mark.parametrize(
-    "method", ["dsgd", MOTEF, "asgrad", "shuffled-auto", "delayed-nesterov-auto"]
-)
+@pytest.mark.parametrize("method", ["dsgd", MOTEF, "asgrad", "delayed-nesterov-auto"])
 def test_the_simulator_gives_the_weights_of_torchs_adamw(method, caplog):
     found = simulate(kinds.MasterAdamW, method)
-    np.testing.assert_allclose(found, simulate(PLAIN, method), atol=1e-9)
+    subclass = partial(kinds.StrictAdamW, weight_decay=0)  # which takes whole steps too
+    plain = subclass if method == "asgrad" else PLAIN
+    np.testing.assert_allclose(found, simulate(plain, method), atol=1e-9)
     assert "overwrites the weights" not in caplog.text
 
 

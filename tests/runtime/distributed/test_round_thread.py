@@ -197,7 +197,7 @@ class ServerReplica(Replica):
         self.server = ReplicatedServer(setup, N, index, RankStatus())
         self.updates = GatherUpdates(N, 8 * N * BATCHES)
         if self.is_local:
-            self.updates = WindowUpdates(Layout(None, [N * BATCHES]), steps)
+            self.updates = WindowUpdates([Layout(None, [N * BATCHES])], steps, False)
         self.sent = set()
 
     def find_job(self):

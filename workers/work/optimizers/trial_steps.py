@@ -22,7 +22,7 @@ __all__: list[str] = []
 
 log = logging.getLogger("offbeat")
 
-RATE, MOMENTUM, DECAY, LARGE_EPS = 0.1, 0.5, 0.1, 0.5  # of the trials
+RATE, MOMENTUM, DECAY, LARGE_EPS = 0.001, 0.5, 0.1, 0.5  # of the trials
 DEFAULT_EPS = 1e-8  # torch's
 STEADY = [1.0] * 12  # the gradients' sizes, after which that momentum has reached its limit
 GROWN = [4.0] * len(STEADY)
@@ -192,11 +192,11 @@ class _Trials:
         return min(gaps, key=lambda power: gaps[power])
 
     def _step(self, sizes: Sequence[float], **changes: Any) -> "Tensor":
-        """Return the last step on one gradient of these ``sizes``. All start at the same point."""
+        """Return the last step on one gradient of these ``sizes``."""
         import torch
 
         dtype = torch.float64 if self._device.type == "cpu" else torch.float32
-        start = torch.linspace(0.5, 1.5, 16, dtype=dtype, device=self._device).view(4, 4)
+        start = torch.linspace(0.5, 1.5, 16, device=self._device).to(dtype).view(4, 4)
         gradient = (start.reshape(-1).argsort(descending=True).view(4, 4) ** 2 + start).cos()
         weight, options = torch.nn.Parameter(start.clone()), self._options | changes
         cls = type(self._optimizer)
@@ -210,7 +210,7 @@ class _Trials:
         with torch.random.fork_rng(devices=[]):
             optimizer = cls([{**options, "params": [weight]}], **arguments)
             for size in sizes:
-                weight.data.copy_(start)
+                start.copy_(weight.detach())
                 weight.grad = size * gradient
                 optimizer.step()
         self._state = optimizer.state.get(weight, {})
