@@ -25,7 +25,7 @@ CORRECTED = "delayed-nesterov-auto(correct_drift=true)"
 ROWS = [  # the method, its balance, and about how many steps a fast node takes
     ("allreduce", None, 100),
     ("allreduce", BALANCE, 320),
-    ("delayed-nesterov-auto", None, 400),
+    ("delayed-nesterov-auto(correct_drift=false)", None, 400),
     (CORRECTED, None, 400),
     (CORRECTED, BALANCE, 320),
     ("delayed-nesterov-auto(correct_drift=true, compressor=int4)", BALANCE, 320),

@@ -212,7 +212,7 @@ METHODS = {
     "shuffled": (shuffled, {"algorithm": f"shuffled(lr={LR})"}),
     "delayed-nesterov": (
         delayed_nesterov,
-        {"algorithm": "delayed-nesterov", "work": WORK, "optimizer": torch.optim.AdamW},
+        {"algorithm": "delayed-nesterov(lr=0.7)", "work": WORK, "optimizer": torch.optim.AdamW},
     ),
     "fedavg": (fedavg, {"algorithm": "local-sgd", "work": WORK, "optimizer": f"SGD(lr={LR})"}),
 }

@@ -92,7 +92,7 @@ class DistributedOptimizer(Optimizer):
         topology: The graph, in any form that ``offbeat.run`` takes. Methods that only all-reduce
             need none.
         local_steps: The number of steps between two rounds of communication; with "async-diloco"
-            and DyLU, those of the fastest rank. "delayed-nesterov-auto" takes 8 unless it is given.
+            and DyLU, those of the fastest rank. Delayed Nesterov takes 8 unless it has a rate.
         group: The ranks that gossip with each other; by default all.
         seed: The seed of random graphs and compressors, the same on all ranks.
         offload: Whether a DiLoCo keeps its state and messages in host memory, sends them by

@@ -16,8 +16,8 @@ The formats differ as follows:
   unequal. It also has a round's rounding errors by bucket, and the scales of small entries.
 - Format 5 adds a gossip node that has mixed its next messages already, gossip under
   ``offbeat launch``, and the server methods.
-- Format 6 adds the meters of "motef-auto" and "shuffled-auto". A state without them continues with
-  the fixed factor.
+- Format 6 adds the meters of "motef-auto" and "shuffled-auto". A state of "motef-auto" without them
+  continues with the fixed factor.
   It may also have the control variates of ``correct_drift``, and the lengths of the epochs under
   ``offbeat launch``. A state without those lengths continues with each machine's own.
 - Format 7 adds the count of finished epochs and the size of a step. In a state without that count,
