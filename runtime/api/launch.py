@@ -4,7 +4,7 @@ from collections.abc import Callable
 from contextlib import ExitStack, closing
 from functools import partial
 from pathlib import Path
-from typing import Any, Unpack
+from typing import Unpack, cast
 
 from offbeat.algorithms.gossip import Gossip
 from offbeat.core import system
@@ -87,7 +87,7 @@ def _launch(
         open_ranks = partial(_open_ranks, experiment, ranks)
         return RankDriver(experiment, open_ranks, folder, records, **hooks)
     if isinstance(experiment.algorithm, Gossip):
-        build_loop = _find_custom_method(engine, "gossip")
+        build_loop = getattr(engine, "gossip", None)
         custom_loop = build_loop(experiment, records, **hooks) if build_loop else None
         if custom_loop is not None:
             return custom_loop
@@ -145,22 +145,17 @@ def _build_replay(experiment: Experiment, records: Records, trace: Trace) -> Loo
 
 def _start_backend(experiment: Experiment, folder: Path | None) -> ComputeBackend | None:
     """Return the engine's compute backend, or None to compute in this process."""
-    if start := _find_custom_method(experiment.engine, "backend"):
-        return start(experiment, folder)
+    if start := getattr(experiment.engine, "backend", None):
+        return cast(ComputeBackend | None, start(experiment, folder))
     return start_builtin_backend(experiment.engine, experiment, folder)
 
 
 def _start_gossip_backend(experiment: Experiment, folder: Path | None) -> GossipBackend | None:
     """Return the backend that hosts the live nodes, or None if the engine has none."""
     make_node(experiment, 0)  # rejects settings that need the virtual clock, before any start
-    if create := _find_custom_method(experiment.engine, "gossip_backend"):
-        return create(experiment, folder)
+    if create := getattr(experiment.engine, "gossip_backend", None):
+        return cast(GossipBackend | None, create(experiment, folder))
     return create_builtin_gossip_backend(experiment.engine, experiment, folder)
-
-
-def _find_custom_method(engine: object, name: str) -> Callable[..., Any] | None:
-    """Return a method of ``Engine`` if a custom engine has it. It need not derive from that."""
-    return getattr(engine, name, None)
 
 
 def _open_ranks(experiment: Experiment, launched: RankGroup | None, notes: list[str]) -> RankGroup:

@@ -67,7 +67,7 @@ class Threads:
 
     def __init__(self, actors=2, watch_s=0.1, carrier=Threaded, driver=GossipDriver):
         self.made = ENGINES["ray"]()
-        self.spec, self.clocks, self.backend = self.made.spec, self.made.clocks, self.made.backend
+        self.spec, self.clocks = self.made.spec, self.made.clocks
         self._kinds, self._options = (carrier, driver), (actors, watch_s)
 
     def gossip(self, experiment, records, **around):

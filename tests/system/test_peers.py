@@ -272,6 +272,7 @@ def test_a_peer_takes_its_timeouts_from_the_experiment(
     engine, options, taken, tmp_path, monkeypatch
 ):
     monkeypatch.setattr("offbeat.runtime.engines.zmq.peer.PeerProcess", seen := Mock())
+    seen.return_value.divergence = None
     file, hosts = tmp_path / "run.toml", tmp_path / "hosts.toml"
     file.write_text(f"{engine}\n{deploying.PEERS}")
     hosts.write_text('[[hosts]]\nname = "a"\naddress = "127.0.0.1"\nslots = 3\n')

@@ -76,7 +76,7 @@ class Borrowed:
 
     def __init__(self, workers_per_actor=N // 2):
         self.made = ENGINES["ray"](workers_per_actor)
-        self.spec, self.clocks, self.gossip = self.made.spec, self.made.clocks, self.made.gossip
+        self.spec, self.clocks = self.made.spec, self.made.clocks
 
     def backend(self, experiment, folder=None):
         return Borrowing(experiment, self.made)

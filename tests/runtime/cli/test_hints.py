@@ -59,7 +59,7 @@ def test_logged_and_unlogged_notes_each_appear_once(tmp_path, monkeypatch, caplo
     monkeypatch.setattr(runs, "_print_results", lambda *arguments: None)  # drawing is slow
     table = {"task": "quadratic", "algorithm": "allreduce(lr=50)", "balance": "batch"}
     (experiment,) = from_table(table | {"stop": {"steps": 3}})
-    runs.run_and_report({"run": tmp_path}, tmp_path, experiment)
+    runs.run_and_report({"run": tmp_path}, tmp_path, experiment, fail_on_divergence=False)
     printed = capsys.readouterr().out
     assert caplog.text.count("has no fixed_cost") == 1
     assert "has no fixed_cost" not in printed

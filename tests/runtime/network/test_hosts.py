@@ -50,6 +50,8 @@ def test_hosts_are_the_nodes_of_a_graph_by_name(hosts, tmp_path, monkeypatch):
     seen = []
 
     class Peer:
+        divergence = None
+
         def __init__(self, experiment, seats, me, *rest, **options):
             seen.append(([seat.name for seat in seats], me))
 
@@ -121,7 +123,7 @@ def test_all_mistakes_are_reported_together(hosts):
 def test_unreadable_files_are_refused(tmp_path):
     with pytest.raises(ConfigError, match="cannot be read"):
         read_hosts(tmp_path / "absent.toml")
-    (tmp_path / "latin.toml").write_bytes(b"# caf\xe9")
+    (tmp_path / "latin.toml").write_bytes(b"# caf\xe9\x81")
     with pytest.raises(ConfigError, match="cannot be read"):
         read_hosts(tmp_path / "latin.toml")
 
