@@ -317,6 +317,13 @@ class Experiment(ExperimentFields):
             is_dense = getattr(innermost(work), "steps_on_dense_gradient", True)
             if training.corrects_drift(self.algorithm) and not is_dense:
                 raise ConfigError(training.DRIFT_NEEDS_GRADIENT)
+        steps = innermost(work) if self.mean_optimizer is None else self.mean_optimizer.steps
+        if use not in ("mean", "server") and (name := getattr(steps, "overwriting_optimizer", "")):
+            raise ConfigError(
+                f"optimizer: {name} overwrites the weights from its own state, which would undo "
+                'the method\'s averaging. Keep its copy in state[parameter]["master_param"], or '
+                'use "allreduce" or "asgrad".'
+            )
         if work is not self.work:
             work.unconfigured = self.given_work  # for ``dataclasses.replace``, which starts over
             self._set("work", work)

@@ -82,6 +82,7 @@ class TorchSteps(LocalSteps):
         ConfigError: The optimiser cannot be made, cannot step, or has state that cannot be kept.
     """
 
+    overwriting_optimizer = ""  # its name, if its step ignores changes of the weights
     _stand_in: TorchModel | None = None  # has the model's parameters, for ``apply_beside_jobs``
     _positions: Tensor | None = None  # of the meter's sample, on the device
     _logged_alarm = 0  # the highest of any node's meter
@@ -270,12 +271,7 @@ class TorchSteps(LocalSteps):
                 'steps=..., fresh=true)".'
             )
         if may_hide_masters and torch.equal(repeats[0], repeats[2]):
-            log.warning(
-                "optimizer: %s overwrites the weights from its own state, which undoes a method's "
-                'averaging. Keep its copy in state[parameter]["master_param"], or use '
-                'work="local-steps(steps=..., fresh=true)". "allreduce" and AsGrad are unaffected.',
-                type(optimizer).__name__,
-            )
+            self.overwriting_optimizer = type(optimizer).__name__
         unused = SharedOptimizer(self._build(model), parameters, layout)
         tensors, self._initial_scalars = unused.export_state()
         self._initial_tensors = to_numpy(tensors) if tensors.any() else None

@@ -174,14 +174,19 @@ def simulate(kind, method):
 
 
 @pytest.mark.parametrize("method", ["dsgd", MOTEF, "asgrad", "delayed-nesterov-auto"])
-def test_the_simulator_gives_the_weights_of_torchs_adamw(method, caplog):
+def test_the_simulator_gives_the_weights_of_torchs_adamw(method):
     found = simulate(kinds.MasterAdamW, method)
     subclass = partial(kinds.StrictAdamW, weight_decay=0)  # which takes whole steps too
     plain = subclass if method == "asgrad" else PLAIN
     np.testing.assert_allclose(found, simulate(plain, method), atol=1e-9)
-    assert "overwrites the weights" not in caplog.text
 
 
-def test_the_simulator_warns_of_a_copy_that_it_cannot_update(caplog):
-    simulate(kinds.OtherKeyAdamW, "dsgd")
-    assert "OtherKeyAdamW overwrites the weights" in caplog.text
+@pytest.mark.parametrize("method", ["dsgd", MOTEF, "delayed-nesterov-auto"])
+def test_the_simulator_refuses_a_copy_that_would_undo_the_averaging(method):
+    with pytest.raises(offbeat.ConfigError, match="OtherKeyAdamW overwrites the weights"):
+        simulate(kinds.OtherKeyAdamW, method)
+
+
+def test_the_all_reduce_takes_a_copy_that_the_simulator_cannot_update():
+    found = simulate(kinds.OtherKeyAdamW, "allreduce")
+    np.testing.assert_allclose(found, simulate(PLAIN, "allreduce"), atol=1e-9)
