@@ -223,7 +223,7 @@ class DistributedOptimizer(Optimizer):
                 "step(): a DistributedOptimizer's state was loaded into the optimiser that it "
                 "wraps, which drops the method's part. Call load_state_dict on the wrapper."
             )
-        with replica.step_lock:
+        with replica.step_lock, replica.loop.rate_guard.stepping(hasattr(self, "found_inf")):
             return replica.step(self, self._number, self._inner, closure)
 
     def _is_initializing_state(self) -> bool:
@@ -271,7 +271,8 @@ class DistributedOptimizer(Optimizer):
             check_count("batches(): accumulate", accumulate)
         if callable(loader) and not (hasattr(loader, "__iter__") or hasattr(loader, "__getitem__")):
             loader = replica.loop.position.function_loader.use(loader)
-        return replica.loop.iterate_step(cast(Iterable[Any], loader), accumulate)
+        shares = replica.loop.iterate_step(cast(Iterable[Any], loader), accumulate)
+        return replica.loop.rate_guard.watch(shares, None) if self.is_asynchronous else shares
 
     def weigh_batch(self, count: int | torch.Tensor) -> float:
         """Weight this rank's next gradient by a ``count``, such as its tokens.
@@ -494,7 +495,8 @@ class DistributedOptimizer(Optimizer):
         Args:
             loader: This rank's batches.
             scheduler: One that is meant to advance with every step, or a list of them. It follows
-                the mean steps of all ranks, so each rank finishes its schedule.
+                the mean steps of all ranks, so each rank finishes its schedule. So does a torch
+                scheduler that the loop itself steps after every ``optimizer.step()``.
             steps: The epoch's batches per rank, instead of ``len(loader)``. The next epoch
                 continues the loader, unless that has been shuffled again.
 
@@ -505,7 +507,10 @@ class DistributedOptimizer(Optimizer):
         replica = self._get_open_replica("epoch()")
         if steps is not None:
             check_count("epoch(): steps", steps)
-        return find_backend().iterate_epoch(replica, loader, Schedule(scheduler), steps)
+        schedule = Schedule(scheduler)
+        batches = find_backend().iterate_epoch(replica, loader, schedule, steps)
+        is_unequal = replica.setup.is_timed
+        return replica.loop.rate_guard.watch(batches, schedule) if is_unequal else batches
 
     @contextmanager
     def no_sync(self) -> Iterator[None]:

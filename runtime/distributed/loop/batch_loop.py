@@ -15,6 +15,7 @@ from offbeat.runtime.distributed.checks.monitor import LoopName, ScriptMonitor
 from offbeat.runtime.distributed.data.feeds import Feed, LoaderFeed, make_feed
 from offbeat.runtime.distributed.loop.backend import Backend, StepRequest
 from offbeat.runtime.distributed.loop.meetings import Meetings
+from offbeat.runtime.distributed.loop.rate_guard import RateGuard
 from offbeat.runtime.distributed.model.buffer_age import BufferAge
 from offbeat.runtime.distributed.model.optimizer_set import is_trained
 from offbeat.runtime.distributed.reporting.first_step import (
@@ -40,6 +41,7 @@ class BatchLoop:
         position: How far the script has come in the run.
         dealer: Decides which batches this rank takes.
         team: The access to the other replicas.
+        rate_guard: Keeps the learning rate of an asynchronous loop at the run's step.
         buffer_age: How recent this rank's running statistics are.
     """
 
@@ -60,6 +62,7 @@ class BatchLoop:
         self.position = position
         self.dealer = backend.open_dealer(stepper, meetings, monitor)
         self.team = backend.open_team(meetings, monitor)
+        self.rate_guard = RateGuard(context, meetings)
         self._status = context.connection.board.own
         self.buffer_age = BufferAge(context.setup.parameters.module)
         self._batches_at_step = 0  # the count of the status after the last step

@@ -288,7 +288,6 @@ class AsyncEpoch(Epoch):
         self._advance_schedule(ticket, is_before_batch=True)
         self._batches += 1
         self._position.epoch_batches += 1
-        rate = replica.optimizers.lr
         expected_meetings = first_meeting = replica.meetings.count
 
         def meet_before_collective() -> None:
@@ -311,8 +310,6 @@ class AsyncEpoch(Epoch):
             )
         elif expected_meetings > first_meeting:
             monitor.refuse_collective()
-        elif self._schedule.is_untouched and self._batches > 1:
-            self._check_rate(rate)
         return True
 
     # -- The schedule ----------------------------------------------------------------------------
@@ -322,19 +319,6 @@ class AsyncEpoch(Epoch):
             super()._schedule_step()
             self._history.taken = self._skipped + self._batches * self._dealer.nodes
             self._history.scheduled = self._schedule.steps
-
-    def _check_rate(self, before: object) -> None:
-        rate = self._replica.optimizers.lr
-        if not isinstance(rate, float) or rate == before:
-            return
-        text = (
-            "epoch(): the loop sets the learning rate, but a rank's own count of steps is not the "
-            "run's. Compute it from optimizer.run_step, pass scheduler=, or use "
-            "optimizer.batches()."
-        )
-        if rate < 0:
-            self._replica.connection.board.fail_on_all_ranks(f"{text} It has reached {rate:.3g}.")
-        self._replica.connection.warn_on_first_rank(text)
 
     def _advance_schedule(self, tickets: int, is_before_batch: bool = False) -> None:
         """Advance the schedule to where it is under DDP after that many batches of all nodes."""
