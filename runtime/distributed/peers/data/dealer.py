@@ -85,6 +85,11 @@ class DealtFeed(SamplerFeed):
         self._list.upcoming = upcoming
         self._own.clear()  # the ledger records which batches were used
 
+    def find_epoch_end(self, number: int) -> int:
+        """Return the first batch after the epoch of batch ``number``."""
+        self._update_plan()
+        return self.plan.find_epoch(number).batches.stop
+
     def name_batch(self, number: int) -> str:
         """Return a name for a batch that stays valid after a restart of all machines."""
         self._update_plan()
@@ -215,7 +220,7 @@ class LedgerDealer:
             with session.requesting() as requests:
                 requests.wants_stop = True
         session.is_lock_step = self.is_lock_step
-        turn = session.wait(lambda: self._find_turn(feed, request.size), is_turn=True)
+        turn = session.wait(lambda: self._find_turn(feed, request.size, request.size), is_turn=True)
         count = request.size
         if turn is not None and turn.is_due:
             if request.is_divided:
@@ -229,7 +234,7 @@ class LedgerDealer:
                     requests.needs = key, needed
             batch = TakenBatch(position.step, key, [], count / request.size)
             turn = session.wait(
-                lambda: self._claim_turn(feed, count, batch, needed),
+                lambda: self._claim_turn(self._find_turn(feed, count, request.size), batch, needed),
                 is_for_batch=True,
                 is_turn=True,
             )
@@ -285,7 +290,27 @@ class LedgerDealer:
         is_short = estimate + ROUNDING < (step + 1) * session.launch.world_size
         return is_short and ledger.met <= step and ledger.stop_step == NEVER
 
-    def _find_turn(self, feed: Feed, count: int) -> Turn | None:
+    def _find_epoch_duty(self, feed: DealtFeed, reserved: list[int], size: int) -> bool | None:
+        """Return whether the end of an epoch demands a batch or forbids one; None if neither.
+
+        A machine takes no batch of the next epoch early, and in an epoch's last step it takes all
+        that are still reserved for it. Otherwise a run of whole epochs would end without the
+        batches of its slow machines. A step has ``size`` batches per process.
+        """
+        session, step = self._session, self.position.step
+        ledger, world_size = session.member.ledger, session.launch.world_size
+        is_running = ledger.met <= step and ledger.stop_step == NEVER
+        if self.is_lock_step or not (is_running and self._has_had_batch) or session.script.pending:
+            return None
+        used = sum(end - start for start, end in ledger.used.get(feed.key, ()))
+        step_end = used + round(((step + 1) * world_size - ledger.batches) * size)
+        epoch_end = feed.find_epoch_end(max(step_end - world_size * size, 0))
+        if not reserved or reserved[0] < epoch_end:
+            return True if epoch_end <= step_end else None
+        return False if epoch_end >= step_end else None
+
+    def _find_turn(self, feed: Feed, count: int, size: int) -> Turn | None:
+        """Return whether to take ``count`` batches, in a step of ``size`` batches per process."""
         session, step = self._session, self.position.step
         member, ledger = session.member, session.member.ledger
         member.requests.lacks_job = False
@@ -299,7 +324,7 @@ class LedgerDealer:
         if (member.is_announcing_stop or ledger.is_choosing_stop) and not ledger.has_ended:
             return None
         round_steps, run_batches = session.method.estimate_pace()
-        reserved = []
+        reserved, duty = [], None
         if isinstance(feed, DealtFeed):
             for other in ledger.reserved.keys() - {feed.key}:
                 if other.startswith(f"{feed.name}, "):
@@ -314,17 +339,19 @@ class LedgerDealer:
             member.requests.wants[feed.key] = min(batches, MAX_WANTED_BATCHES // MAX_LOADERS)
             self._skip_fatal_batches(feed)
             reserved = member.list_reserved(feed.key)
-        is_due = self._is_batch_due(run_batches) and not ledger.has_ended
+            duty = self._find_epoch_duty(feed, reserved, size)
+        is_due = self._is_batch_due(run_batches) if duty is None else duty
+        is_due &= not ledger.has_ended
         if is_due and self._has_had_batch and not (self._stepper.has_job or self.is_lock_step):
             # Machines in a later step may keep their jobs until this one has come there too.
             if all(ledger.statuses[node].run_step <= step for node in ledger.sources):
                 member.requests.lacks_job = True
                 return None
-            is_due = False
+            is_due = bool(duty)
         return Turn(is_due, reserved, ledger.stop_step)
 
-    def _claim_turn(self, feed: Feed, count: int, batch: TakenBatch, needed: int) -> Turn | None:
-        requests, turn = self._session.member.requests, self._find_turn(feed, count)
+    def _claim_turn(self, turn: Turn | None, batch: TakenBatch, needed: int) -> Turn | None:
+        requests = self._session.member.requests
         if turn is None:
             return None
         if turn.is_due and len(turn.reserved) < needed:
