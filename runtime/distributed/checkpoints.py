@@ -172,9 +172,12 @@ def load_state(
     ranks.run_on_all(lambda: load_optimizer_state(optimizer, plain))
     if "parameters" in entry:
         _restore_model(replica, entry)
-    replica.restore(entry)
     if "format" not in entry:  # a checkpoint of DDP, whose step only the script knows
+        if replica.setup.holds_one_model:  # other methods begin their own state at the next step
+            replica.restore(entry)
         replica.loop.position.has_plain_state = True
+        return
+    replica.restore(entry)
     if replica.uses_node and is_called_by(f"{TORCH_CHECKPOINT}.state_dict"):
         _restore_after_model(replica, entry)
 
@@ -184,14 +187,8 @@ def _select_entry(
 ) -> tuple[dict[str, Any], Entry]:
     """Return the plain optimiser's state, and this rank's entry or the nearest thing to it."""
     plain, entries = state_dicts.split_entries(state_dict)
-    if not entries and replica.setup.holds_one_model:  # a checkpoint of DDP has all that is needed
+    if not entries:  # a checkpoint of DDP
         return plain, state_dicts.add_position({"settings": settings, "steps": 0, "bytes": 0})
-    if not entries:
-        raise ConfigError(
-            "load_state_dict: this is not the state of a DistributedOptimizer. Load the state of a "
-            "plain optimiser into that optimiser, before wrapping it. With "
-            "torch.distributed.checkpoint, leave flatten_optimizer_state_dict off."
-        )
     rank = dist.get_rank()
     entry = entries.get(name_rank(rank)) or list(entries.values())[rank % len(entries)]
     saved = dict(entry["settings"])

@@ -664,7 +664,8 @@ class DistributedOptimizer(Optimizer):
         """Continue from what ``state_dict`` returned on this rank. Every rank must call it.
 
         With a method that only all-reduces, the number of ranks may have changed. Each then loads
-        the state of any earlier rank.
+        the state of any earlier rank. Every method also loads a plain optimiser's state, as in a
+        checkpoint of DDP. Call ``resume_at`` after that.
 
         Raises:
             ConfigError: On all ranks, if a state is of another step, method or model; with gossip,

@@ -36,7 +36,6 @@ from offbeat.runtime.distributed.settings import (
     make_setup,
     place_rounds,
 )
-from offbeat.runtime.distributed.state import state_dicts
 from offbeat.topologies.convert import TopologyLike
 
 log = logging.getLogger("offbeat")
@@ -124,8 +123,6 @@ def open_replica(
     for old in earlier:
         if _shares_steps(old, replica):
             _take_over_optimizers(old, replica, unstarted)
-    if optimizer is not None and not (earlier or setup.is_unchanged):
-        _warn_of_plain_state(replica, optimizer)
     return replica
 
 
@@ -172,18 +169,3 @@ def _take_over_optimizers(old: Replica, new: Replica, unstarted: dict[int, Optim
             new.optimizers.allowed[number] = optimizer
             if number in unstarted:
                 new.optimizers.add(number, optimizer)
-
-
-def _warn_of_plain_state(replica: Replica, optimizer: Optimizer) -> None:
-    """Warn if the optimiser has stepped before, and the method's outer momentum is missing."""
-    has_stepped = any(
-        float(one.get("step", 1))
-        for one in getattr(optimizer, "state", {}).values()
-        if isinstance(one, dict)
-    )
-    is_plain = has_stepped and state_dicts.KEY not in optimizer.param_groups[0]
-    if is_plain and replica.stepper.anchors is not None:
-        replica.connection.warn_on_first_rank(
-            "optimizer: it has a state, but the method's own starts from zero. To resume from a "
-            "state of offbeat 0.3.0, call load_state_dict on the DistributedOptimizer."
-        )

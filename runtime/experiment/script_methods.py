@@ -54,7 +54,8 @@ def find_script_obstacle(method: Algorithm | Gossip, workers: int) -> str | None
     if name in ALL_REDUCE_FORMS:
         return (
             f"by default {name} has a parameter server, which a script does not. "
-            f'Use "{name}(allreduce=ring)" with local_steps, or "async-diloco".'
+            'Use "async-diloco" with local_steps. Under torchrun, you can instead give it the '
+            "option allreduce=ring."
         )
     if not has_gradient_jobs(method):
         return (
