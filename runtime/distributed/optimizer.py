@@ -293,7 +293,7 @@ class DistributedOptimizer(Optimizer):
             one model by DistributedDataParallel or ``fully_shard``.
 
         Raises:
-            ConfigError: The count is not a whole number, or is negative.
+            ConfigError: The count is not a whole number, is negative, or is a step's second.
         """
         replica = self._get_open_replica("weigh_batch()")
         return replica.loop.weigh_batch(_convert_to_count("weigh_batch(): count", count))
@@ -332,6 +332,7 @@ class DistributedOptimizer(Optimizer):
         """The steps of the run that this rank has passed through. It is part of the state.
 
         Under ``offbeat launch``, the first read joins the other machines, and returns their step.
+        After a checkpoint of DDP, reading it before ``resume_at`` is a ConfigError.
         """
         return self._replica.loop.find_run_step()
 

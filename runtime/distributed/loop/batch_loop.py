@@ -5,6 +5,7 @@ from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
+from weakref import WeakSet
 
 import torch.distributed as dist
 from torch import Tensor
@@ -32,6 +33,8 @@ from offbeat.runtime.distributed.steppers.base import Stepper
 from offbeat.workers.work.optimizers.step_length import RATE_FACTOR
 
 PUBLISH_S = 0.2  # the interval between two statuses of a loop that does not use ``batches()``
+
+_trained_here: WeakSet[object] = WeakSet()  # optimisers whose state is not from a checkpoint
 
 
 class BatchLoop:
@@ -70,7 +73,8 @@ class BatchLoop:
         self._is_run_by_trainer = False
         self._published_s = 0.0
         self._steps_before_share = 0
-        self._has_checked_start = self._has_announced = self._is_weighted = False
+        self._may_lack_step = True  # until the script trains
+        self._has_announced = self._is_weighted = False
         self._step_size = StepSize()
         meetings.before.append(self._publish_all)
         self.team.on_leave.append(self.close_log)
@@ -80,33 +84,25 @@ class BatchLoop:
     def join(self, may_jump: bool) -> None:
         """Join the other replicas if not done yet. See ``Team.join`` for ``may_jump``."""
         team = self.team
-        lacks_step = self._lacks_step()  # before a peer's state replaces the script's
+        self._may_lack_step = False  # a peer's state may replace the script's
         needs_log = team.default_log and not self.position.has_log
         if needs_log and not team.has_joined:
             self.open_log(folder=None, track=(), metrics="")
         if team.join(may_jump):
             self.publish()
-        if lacks_step:
-            self._warn_of_missing_step()
 
-    def _lacks_step(self) -> bool:
-        """Return, on the first call only, whether a trained optimiser is at step 0 of the run."""
-        if self._has_checked_start:
-            return False
-        self._has_checked_start = True
-        position = self.position
-        if position.step or position.is_step_given:
-            return False
-        if self._is_run_by_trainer:  # a trainer restores the step itself
-            return False
-        return position.has_plain_state or any(map(is_trained, self._optimizers.in_use.values()))
-
-    def _warn_of_missing_step(self) -> None:
-        if not (self.position.step or self.team.is_behind):
-            self._connection.warn_on_first_rank(
-                "run_step is 0, although the optimiser has been trained: the state of a plain "
-                "optimiser, as in a checkpoint of DDP, has no step of the run. After loading it, "
-                "call optimizer.resume_at(step), with 0 if the run is meant to start again."
+    def _check_step_is_known(self) -> None:
+        """Raise ConfigError if the optimiser has loaded a state, and the run would begin again."""
+        position, may_lack_step = self.position, self._may_lack_step
+        self._may_lack_step = False
+        if not may_lack_step or position.step or position.is_step_given or self._is_run_by_trainer:
+            return
+        unknown = set(self._optimizers.in_use.values()).difference(_trained_here)
+        if position.has_plain_state or any(map(is_trained, unknown)):
+            raise ConfigError(
+                "run_step: the optimiser has a plain optimiser's state, as from a checkpoint of "
+                "DDP, which has no step of the run. Call optimizer.resume_at(step) after loading "
+                "it, with 0 if the run is meant to start again."
             )
 
     def resume_at(self, step: int, loader: Iterable[Any] | None, batches: int) -> None:
@@ -134,6 +130,7 @@ class BatchLoop:
 
     def find_run_step(self) -> int:
         """Return the step at which the script's loop resumes, joining the run if necessary."""
+        self._check_step_is_known()
         if not self.team.has_joined:
             self.join(may_jump=True)
         return self.position.step
@@ -299,13 +296,14 @@ class BatchLoop:
         self.position.restore(state)
         self.dealer.restore()
         self.buffer_age.reset()
-        self._has_checked_start = False
+        self._may_lack_step = True
         self.publish()
 
     # -- The optimiser's steps ---------------------------------------------------------------------
 
     def before_step(self) -> None:
         """Check that the optimiser may step."""
+        self._may_lack_step = False
         self._connection.board.raise_failure()
         self._monitor.check_only_model()
         divider = self._stepper.divider
@@ -328,8 +326,7 @@ class BatchLoop:
 
     def _announce_first_step(self) -> None:
         self._has_announced = True
-        if self._lacks_step():  # a plain loop never joins
-            self._warn_of_missing_step()
+        _trained_here.update(self._optimizers.in_use.values())
         size = self._step_size
         size.batches = size.batches or self._status.batches  # the latter if ``epoch`` fetched them
         path, ranks = self.team.describe_path(self._setup)
@@ -347,9 +344,10 @@ class BatchLoop:
     def weigh_batch(self, count: int) -> float:
         """Weight the next step by ``count``. See ``DistributedOptimizer.weigh_batch``."""
         if self._optimizers.given_weight is not None:
-            self._connection.warn_once(
-                "weigh_batch(): it was called twice before one step(), and only the last count is "
-                "used. If you accumulate, call it once, with the count of all micro-batches."
+            self._connection.board.fail_on_all_ranks(
+                "weigh_batch(): it was called twice before one step(). If you accumulate, call it "
+                "once, with the count of all micro-batches. To skip a batch, call zero_grad() and "
+                "then step()."
             )
         weight = self._connection.ranks.find_island_mean(float(max(count, 1)))
         # A rank with its own data stands for the tokens that it would have had without balance.

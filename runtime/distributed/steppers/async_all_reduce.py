@@ -202,7 +202,7 @@ class AsyncAllReduceStepper(LateGradientStepper[GradientDetail]):
         rounds.wait_for_rounds(needed)
         if rounds.version == version:  # an edit before this batch is part of the model by now
             self._sample = self._sample_model()
-        self._warn_of_rounds()
+        self._check_rounds()
 
     def _count_batch_samples(self) -> int:
         if (given := self._optimizers.given_weight) is None:
@@ -218,7 +218,7 @@ class AsyncAllReduceStepper(LateGradientStepper[GradientDetail]):
         # The script has divided each loss by the nominal number of micro-batches.
         return GradientWeight(relative=round(weight), factor=divider.nominal / divider.taken)
 
-    def _warn_of_rounds(self) -> None:
+    def _check_rounds(self) -> None:
         connection = self._connection
         if self._updates.dropped:
             connection.warn_once(
@@ -226,9 +226,10 @@ class AsyncAllReduceStepper(LateGradientStepper[GradientDetail]):
                 "optimizer.stats().dropped counts them. If there are many, raise max_delay."
             )
         if self._updates.has_mixed_weights:
-            connection.warn_on_first_rank(
-                "loader: only some ranks have a DataLoader with a batch_size, so a batch of the "
-                "others counts as one sample. Use the same kind of loader on all."
+            connection.board.fail_on_all_ranks(
+                "loader: only some ranks have a DataLoader with a batch_size, so the gradients "
+                "cannot be weighted by their samples. Use the same kind of loader on all, or call "
+                "optimizer.weigh_batch()."
             )
 
     # -- The means -------------------------------------------------------------------------------
@@ -252,7 +253,7 @@ class AsyncAllReduceStepper(LateGradientStepper[GradientDetail]):
     def finish_meeting(self) -> None:
         super().finish_meeting()
         self._previous = None
-        self._warn_of_rounds()
+        self._check_rounds()
 
     def state(self) -> Entry:
         return {"errors": None}
