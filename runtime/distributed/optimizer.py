@@ -586,6 +586,9 @@ class DistributedOptimizer(Optimizer):
         Floating-point buffers and frozen parameters are averaged too, and backward passes stay
         local. Afterwards each rank has its own values and gradients again. The buffers of a slow
         rank, such as BatchNorm's statistics, count less while they lag far behind the others'.
+
+        Weights that the block loads or edits stay in the model, for ``close``. Training on with
+        them is a ConfigError, since they may have been meant for the evaluation only.
         """
         replica = self._replica
         with replica.averaged():

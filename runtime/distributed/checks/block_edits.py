@@ -1,9 +1,8 @@
 """Checks what a script does to its model inside ``averaged()``.
 
-The end of that block gives the trainable parameters their own values again. It keeps no copy of
-frozen weights that are equal on all ranks, and cannot know what the script has noted elsewhere,
-such as that an adapter is merged. So it may undo only half of an edit. That is no error in a final
-export, and is therefore reported when the script trains on.
+The end of that block gives the trainable parameters their own values again, except for those that
+the script has loaded or edited in it. They stay, as in plain PyTorch, and so reach ``close()``.
+But such weights may have been meant for an evaluation only, so training on with them is an error.
 """
 
 from collections.abc import Callable, Iterator
@@ -47,6 +46,15 @@ def _describe_memory(tensor: Tensor) -> tuple[object, ...]:
     return tensor.device, tensor.dtype, tensor.shape, tensor.data_ptr()
 
 
+class _Block(NamedTuple):
+    """What a block has done to the model."""
+
+    start: Tensor  # samples of the parameters
+    end: Tensor
+    values: list[tuple[Tensor, Tensor]]  # the changed parameters and the buffers, with copies
+    memories: list[tuple[Tensor, Tensor]]  # the parameters that it has given other memory
+
+
 class BlockEdits:
     """Compares samples of the ``parameters`` around each block, while no adapter is merged.
 
@@ -69,7 +77,8 @@ class BlockEdits:
         ]
         self._earlier = self._take_samples()  # after the last block
         self._edit: _Edit | None = None
-        self._block: tuple[Tensor, Tensor, bool] | None = None
+        self._block: _Block | None = None
+        self._kept = ""  # the name of a trained parameter that has kept a block's edit
 
     def _take_samples(self) -> Tensor:
         self._parameters.reshard()
@@ -110,13 +119,21 @@ class BlockEdits:
             if not keeps_edits():
                 new_names = self._list_full_names()
                 replaced = self._undo_conversions(memories)
-                self._block = start, self._take_samples(), new_names != names
+                end = self._take_samples()
+                swapped = [(p, p.data) for p, _ in replaced if isinstance(p, torch.nn.Parameter)]
+                self._block = _Block(start, end, self._copy_edits(start, end), swapped)
                 for tensor, memory in replaced:
                     tensor.data = memory
                 self._check_presence(set(names.values()) - set(new_names.values()))
                 for (name, p), kind in zip(self._named.items(), kinds, strict=True):
                     if (p.dtype, p.device) != kind:
                         self._report(f'the block has left "{name}" as {p.dtype} on {p.device}.')
+
+    def _copy_edits(self, start: Tensor, end: Tensor) -> list[tuple[Tensor, Tensor]]:
+        """Return the changed parameters, and with them the buffers, each with a copy."""
+        changed = [self._named[self._names[row]] for row in self._find_changed(start, end)]
+        tensors = [*changed, *self._parameters.module.buffers()] if changed else []
+        return [(tensor, get_local(tensor).to("cpu", copy=True)) for tensor in tensors]
 
     def _undo_conversions(
         self, memories: list[tuple[Tensor, Tensor]]
@@ -154,30 +171,22 @@ class BlockEdits:
             self._warn("%s Otherwise the model cannot be trained further.", self._parameters.damage)
 
     def finish(self) -> None:
-        """Judge the block's edits, now that it has been left."""
+        """Keep and judge the block's edits, now that the rank has its own values again."""
         if self._block is None:
             return
-        (start, end, is_restructured), self._block = self._block, None
+        block, self._block = self._block, None
+        start, end, names = block.start, block.end, self._names
         rows = self._find_changed(start, end)
         earlier, self._earlier = self._earlier, self._take_samples() if rows else end
         if not rows:
             return
-        restored, names = self._earlier, self._names
+        restored = self._earlier
+        if undone := sorted(set(rows) & set(self._find_changed(end, restored))):
+            self._keep(block)
+            self._kept = names[undone[0]]
+            return
         self._edit = _Edit(rows, start, end - start, restored)
-        undone = sorted(set(rows) & set(self._find_changed(end, restored)))
-        kept = [f'the change of the frozen "{names[row]}"' for row in rows if row not in undone]
-        if is_restructured:
-            kept.append("the new names of the parameters")
-        if undone and kept:
-            name = names[undone[0]]
-            self._report(f'the end of the block undoes the change of "{name}", but not {kept[0]}.')
-        elif undone:
-            self._warn(
-                'averaged(): the block has changed "%s", and its end undoes that. To train on with '
-                "such a change, make it outside the block on all ranks.",
-                names[undone[0]],
-            )
-        elif not self._parameters.damage:
+        if not self._parameters.damage:
             self._warn(
                 'averaged(): the block has changed the frozen "%s", and training continues with '
                 "that. If it was meant for an evaluation only, undo it inside the block.",
@@ -191,6 +200,14 @@ class BlockEdits:
                     f'the frozen "{names[left[0]]}" was changed before the block, and changed back '
                     "inside it, where the other weights are the mean."
                 )
+
+    @torch.no_grad()
+    def _keep(self, block: _Block) -> None:
+        for parameter, memory in block.memories:  # the script may hold the old one, to swap back
+            parameter.data = memory
+        for tensor, value in block.values:
+            get_local(tensor).copy_(value)
+            torch.autograd.graph.increment_version(tensor)  # ``close`` asks who has written
 
     def check_next_call(self) -> None:
         """Before the method changes the weights again, look for an edit that was undone late."""
@@ -212,5 +229,7 @@ class BlockEdits:
     def check_trainable(self) -> None:
         """Raise ConfigError if a block has left the model unfit for training."""
         self.check_next_call()
+        if self._kept:
+            self._report(f'the block has changed "{self._kept}", and the script trains on.')
         if self._parameters.damage:
             raise ConfigError(self._parameters.damage)

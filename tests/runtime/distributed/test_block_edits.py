@@ -75,29 +75,24 @@ def do_nothing(model):
 # What happens before the block, inside it and after it; and a part of the warning, if there is one.
 HARMLESS = {
     "merge and unmerge": (do_nothing, lambda m: (merge(m), unmerge(m)), do_nothing, None),
-    "edit of trained weights": (do_nothing, lambda m: m.adapter.mul_(2), do_nothing, "undoes"),
     "edit of a buffer": (do_nothing, lambda m: m.norm.running_var.zero_(), do_nothing, None),
+    "swap and back": (do_nothing, lambda m: (swap_in_average(m), swap_back(m)), do_nothing, None),
     "half and back": (do_nothing, lambda m: m.half().float(), do_nothing, None),
     "bfloat16": (do_nothing, lambda m: m.to(torch.bfloat16), do_nothing, None),
     "double": (do_nothing, lambda m: m.double(), do_nothing, None),
-    "load_state_dict": (do_nothing, load_other_weights, do_nothing, "undoes"),
-    "swap": (do_nothing, swap_in_average, do_nothing, "undoes"),
-    "swap back afterwards": (do_nothing, swap_in_average, swap_back, "undoes"),
-    "exception": (do_nothing, fail_halfway, do_nothing, "undoes"),
     "requires_grad and back": (do_nothing, toggle_gradients, do_nothing, None),
     "edit of a copy": (do_nothing, lambda m: merge_and_reset(copy.deepcopy(m)), do_nothing, None),
-    "pruning for good": (
-        do_nothing,
-        lambda m: prune.remove(prune.l1_unstructured(m.head, "weight", 0.5), "weight"),
-        do_nothing,
-        "undoes",
-    ),
 }
 # The same, with a part of the error.
 HARMFUL = {
+    "edit of trained weights": (do_nothing, lambda m: m.adapter.mul_(2), do_nothing, "trains on"),
+    "load_state_dict": (do_nothing, load_other_weights, do_nothing, "trains on"),
+    "swap": (do_nothing, swap_in_average, do_nothing, "trains on"),
+    "swap back afterwards": (do_nothing, swap_in_average, swap_back, "trains on"),
+    "exception": (do_nothing, fail_halfway, do_nothing, "trains on"),
     "unmerge afterwards": (do_nothing, merge, unmerge, "changed back after it"),
     "merge beforehand": (merge, unmerge, do_nothing, "changed back inside it"),
-    "merge and reset": (do_nothing, merge_and_reset, do_nothing, 'not the change of .*"base"'),
+    "merge and reset": (do_nothing, merge_and_reset, do_nothing, "trains on"),
     "assign": (do_nothing, lambda m: load_other_weights(m, assign=True), do_nothing, "replaced"),
     "new module": (
         do_nothing,
@@ -116,7 +111,7 @@ HARMFUL = {
         do_nothing,
         lambda m: parametrizations.orthogonal(m.head),
         do_nothing,
-        "new names",
+        "trains on",
     ),
     "resize": (do_nothing, resize, do_nothing, "resized"),
     "unfreeze": (do_nothing, lambda m: m.requires_grad_(), do_nothing, "after unfreezing"),
@@ -212,3 +207,39 @@ def test_with_one_model_a_merge_may_cross_the_edge_of_the_block(pool, actions):
     expected, _ = pool.run(train, "allreduce", do_nothing, do_nothing, do_nothing)[0]
     tensors, _ = pool.run(train, "allreduce", *actions)[0]
     torch.testing.assert_close(tensors, expected, rtol=0, atol=1e-3)
+
+
+def load_best_and_close(rank, method, loaders, options):
+    torch.manual_seed(0)
+    model = Network()
+    best = copy.deepcopy(model.state_dict())
+    inner = torch.optim.AdamW([p for p in model.parameters() if p.requires_grad], 0.05)
+    optimizer = offbeat.DistributedOptimizer(model, inner, method, **options)
+    for _ in range(5):
+        for inputs in optimizer.batches(lambda: torch.randn(8, 6) + rank):
+            optimizer.zero_grad()
+            (model(inputs) - 1).square().mean().backward()
+            optimizer.step()
+    with optimizer.averaged():
+        if loaders == "all" or rank == 0:
+            model.load_state_dict(best)
+    optimizer.close()
+    torch.testing.assert_close(model.state_dict(), best)
+
+
+@pytest.mark.parametrize("loaders", ["all", "rank 0"])
+@pytest.mark.parametrize(
+    ("method", "options"),
+    [
+        ("allreduce", {}),
+        ("async-allreduce", {}),
+        ("asgrad", {}),
+        ("delayed-nesterov-auto", {}),
+        ("async-diloco", {"local_steps": 2}),
+        ("motef-auto", {"topology": "ring"}),
+    ],
+)
+def test_weights_that_are_loaded_in_the_last_block_are_the_final_model(
+    pool, method, options, loaders
+):
+    pool.run(load_best_and_close, method, loaders, options)
