@@ -4,7 +4,7 @@ import inspect
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
-from functools import partial, wraps
+from functools import cache, partial, wraps
 from typing import Any, TypeVar
 
 import torch
@@ -12,6 +12,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.autograd import Variable
 from torch.nn.parallel import DistributedDataParallel
+from torch.nn.utils import clip_grad
 from torch.utils._pytree import tree_leaves, tree_map_only
 from torch.utils.data import DataLoader, dataloader
 from torch.utils.data._utils import signal_handling, worker
@@ -227,3 +228,24 @@ def replace_process_groups(
 
     dist.Backend.register_backend(backend, create, extended_api=True, devices=["cpu", "cuda"])
     wrap_attribute(c10d, "_new_process_group_helper", make_any_group)
+
+
+@cache
+def intercept_clipping(take_over: Callable[[Sequence[Tensor], float, float], bool]) -> None:
+    """Have ``clip_grad_norm_`` only measure, if ``take_over(parameters, max_norm, norm_type)``.
+
+    This replaces its two halves, so it also reaches a script that has imported it by name.
+    """
+    measure, scale = clip_grad._get_total_norm, clip_grad._clip_grads_with_norm_
+    last_norm_type = 2.0
+
+    def note_type(tensors: Any, norm_type: float = 2.0, *others: Any, **options: Any) -> Tensor:
+        nonlocal last_norm_type
+        last_norm_type = float(norm_type)
+        return measure(tensors, norm_type, *others, **options)
+
+    def scale_unless_taken(parameters: Any, max_norm: float, *others: Any, **options: Any) -> None:
+        if not take_over(parameters, float(max_norm), last_norm_type):
+            scale(parameters, max_norm, *others, **options)
+
+    vars(clip_grad).update(_get_total_norm=note_type, _clip_grads_with_norm_=scale_unless_taken)

@@ -27,6 +27,7 @@ from offbeat.runtime.distributed.steppers.anchors import exceeds_rounding
 from offbeat.runtime.distributed.steppers.balancing import MicroBatchDivider
 from offbeat.runtime.distributed.steppers.early_sender import EarlySender, GradientWeight
 from offbeat.runtime.distributed.steppers.late_gradients import LateGradientStepper
+from offbeat.runtime.distributed.steppers.mean_clipping import ClipRequests
 from offbeat.runtime.distributed.torch_internals import (
     call_after_backward,
     get_autograd_node,
@@ -62,6 +63,7 @@ class AsyncAllReduceStepper(LateGradientStepper[GradientDetail]):
         )
         rounds.use_updates(self._updates)
         self._early = EarlySender(self._copy, rounds, connection, divider, self._expect_payload)
+        self._clipping = ClipRequests(setup.parameters)
         self._samples = 0  # the number of samples in the current batch
         self._previous: Tensor | None = None  # with overlap, the model before the last step
         self._ahead: Tensor | None = None  # on the CPU, the weights of the current batch
@@ -162,7 +164,7 @@ class AsyncAllReduceStepper(LateGradientStepper[GradientDetail]):
             self._expect_backward_pass()
 
     def _check_gradient(self, indices: set[int]) -> None:
-        """Warn if the script has changed the gradient since the backward pass, as by clipping."""
+        """Warn if the script has changed the gradient since the backward pass."""
         if self.steps.max_grad_norm is not None:
             return
         index = next((index for index in self._reached if index in indices), None)
@@ -172,8 +174,8 @@ class AsyncAllReduceStepper(LateGradientStepper[GradientDetail]):
         if gradient is not None and get_version(gradient) != self._reached[index]:
             self._connection.warn_on_first_rank(
                 "async-allreduce: the script changes its gradient before step(), where it is not "
-                "the mean yet and has a larger norm. To clip as under DDP, use "
-                '"async-allreduce(max_grad_norm=1.0)" in place of clip_grad_norm_.'
+                "the mean yet. Scaling or masking it is harmless. To clip the mean as under DDP, "
+                "use clip_grad_norm_."
             )
 
     def _hand_over(self, is_in_batch: bool = False) -> None:
@@ -181,6 +183,7 @@ class AsyncAllReduceStepper(LateGradientStepper[GradientDetail]):
         local = self._copy.complete_vector()
         samples = self._count_batch_samples()
         info = self._take_batch_info(counts_samples=samples > 0)
+        info.settings.update(self._clipping.take())
         speed, spare_s = UNKNOWN_SPEED, 0.0
         if (divider := self.divider) is not None:
             divider.end_work()
@@ -266,3 +269,4 @@ class AsyncAllReduceStepper(LateGradientStepper[GradientDetail]):
         super().close()
         self._previous = None
         self._early.close()
+        self._clipping.close()

@@ -11,11 +11,11 @@ from offbeat.runtime.distributed.model.parameters import LoopParameters
 from offbeat.runtime.distributed.settings import Setup
 
 
-def find_gradient_norm(tensors: Sequence[Tensor]) -> Tensor:
+def find_gradient_norm(tensors: Sequence[Tensor], norm_type: float = 2.0) -> Tensor:
     """Return the norm of the gradients of ``tensors``, which may be sparse."""
     gradients = [p.grad for p in tensors if p.grad is not None]
     values = [g.coalesce().values() if g.is_sparse else g for g in gradients]
-    return torch.nn.utils.get_total_norm(values)
+    return torch.nn.utils.get_total_norm(values, norm_type)
 
 
 class GradientClipper:

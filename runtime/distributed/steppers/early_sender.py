@@ -25,7 +25,7 @@ OFF_IN_ISLANDS = (
 OFF_FOR_CHANGES = (
     "algorithm: sending during the backward pass is off, because the gradient or its weight has "
     "changed afterwards. The results are the same, but a step takes longer. Common causes are "
-    "clip_grad_norm_ (use max_grad_norm), GradScaler (use bfloat16), weigh_batch() after "
+    "clip_grad_value_ (use clip_grad_norm_), GradScaler (use bfloat16), weigh_batch() after "
     "backward() (call it before), and a varying number of backward passes (use no_sync())."
 )
 

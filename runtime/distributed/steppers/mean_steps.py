@@ -19,6 +19,7 @@ from offbeat.runtime.distributed.rounds.notes import DENSE, BatchInfo, Settings
 from offbeat.runtime.distributed.steppers.changed_steps import ChangedSteps
 from offbeat.runtime.distributed.steppers.clipping import find_gradient_norm
 from offbeat.runtime.distributed.steppers.gradients import set_gradient
+from offbeat.runtime.distributed.steppers.mean_clipping import clip_as_requested
 
 
 class MeanSteps:
@@ -92,6 +93,7 @@ class MeanSteps:
             p.grad = None
             if (layout := info.layouts.get(index, DENSE)) >= DENSE:
                 set_gradient(p, piece.to(p.dtype), layout)
+        clip_as_requested(parameters.parameters(), info.settings)
         if self.max_grad_norm is not None:
             self._clip_gradients(self.max_grad_norm)
         stepping = self._optimizers.stepping()
