@@ -1,7 +1,6 @@
 """``offbeat.get_rank`` and ``offbeat.get_world_size``: a process among those of all machines."""
 
 import os
-import threading
 from collections.abc import Callable
 
 import torch.distributed as dist
@@ -9,7 +8,6 @@ import torch.distributed as dist
 from offbeat.core.errors import ConfigError
 from offbeat.runtime.distributed.variables import FIRST_RANK, RUN_SIZE
 
-rank_was_read = threading.Event()  # a script that has read it is taken to split its data by it
 before_wrapping: list[Callable[[], None]] = []  # called once, by the first DistributedOptimizer
 
 
@@ -22,7 +20,6 @@ def get_rank() -> int:
     Raises:
         ConfigError: No launcher has started the script, and it has no process group.
     """
-    rank_was_read.set()
     return find_place()[0]
 
 

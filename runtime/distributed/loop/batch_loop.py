@@ -218,6 +218,8 @@ class BatchLoop:
         batch = feed.fetch(slot)
         self._stepper.count_samples(feed.last_samples)
         self._stepper.note_data(is_shared=not isinstance(feed, LoaderFeed))
+        if batch and not self._status.batches:
+            self.dealer.note_first_batch(feed, batch[0])
         self._status.batches += len(batch)
         if not self._has_announced:
             self._step_size.batch_size = feed.batch_size

@@ -2,7 +2,6 @@
 
 from collections.abc import Callable
 
-import torch.distributed as dist
 from torch.optim import LBFGS, Optimizer
 
 from offbeat.core.errors import ConfigError
@@ -16,7 +15,7 @@ from offbeat.runtime.distributed.peers.group.timing import read_collective_s
 from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings, read_launch_settings
 from offbeat.runtime.distributed.peers.methods.diloco import PeerDiLoCoStepper
 from offbeat.runtime.distributed.peers.methods.gossip import MachineGossip, check_smaller_graphs
-from offbeat.runtime.distributed.peers.script.local_collectives import watch_default_group
+from offbeat.runtime.distributed.peers.script.local_collectives import default_group
 from offbeat.runtime.distributed.peers.script.meetings import PeerMeetings
 from offbeat.runtime.distributed.peers.script.rounds import PeerRounds
 from offbeat.runtime.distributed.peers.script.session import PeerSession
@@ -51,8 +50,6 @@ class PeerBackend:
         if launch.timing is not None:
             context.connection.pacer = make_timer(launch, context.setup, read_collective_s)
         open_journal(launch, context.setup)
-        if len(launch.names) > 1 and not (dist.get_rank() or launch.is_unchanged):
-            watch_default_group()
         self._launch = launch
         self._context = context
 
@@ -74,6 +71,7 @@ class PeerBackend:
 
     @staticmethod
     def prepare_trainer(confine_to_machine: Callable[[], None]) -> None:
+        default_group.is_for_trainer = True
         confine_to_machine()
 
     @staticmethod
@@ -122,6 +120,8 @@ class PeerBackend:
     def open_team(self, meetings: Meetings, monitor: ScriptMonitor) -> PeerTeam:
         team = PeerTeam(self._context, self._session, self._meetings)
         meetings.after["status"] = lambda: team.publish(may_wait=False)
+        if len(self._launch.names) > 1 and not self._launch.is_unchanged:
+            default_group.start(team.pass_barrier)
         return team
 
 

@@ -22,12 +22,12 @@ from offbeat.runtime.distributed.data.feeds import Feed, LoaderFeed, SamplerFeed
 from offbeat.runtime.distributed.data.sampler import Ranges, SharedBatchSampler, merge_ranges
 from offbeat.runtime.distributed.loop.backend import Deal, Shares, StepRequest
 from offbeat.runtime.distributed.peers.data.epoch_lengths import EpochLengths
+from offbeat.runtime.distributed.peers.data.same_batches import digest_batch, report_same_batches
 from offbeat.runtime.distributed.peers.disk.loader_positions import keeping_place
 from offbeat.runtime.distributed.peers.script.meetings import PeerMeetings
 from offbeat.runtime.distributed.peers.script.session import PeerSession, Phase
 from offbeat.runtime.distributed.peers.thread.ledger import NEVER
 from offbeat.runtime.distributed.peers.thread.member import MAX_WANTED_BATCHES, TakenBatch
-from offbeat.runtime.distributed.place import rank_was_read
 from offbeat.runtime.distributed.state.context import ReplicaContext
 from offbeat.runtime.distributed.state.run_position import MAX_LOADERS
 from offbeat.runtime.distributed.steppers.base import Stepper
@@ -134,7 +134,7 @@ class LedgerDealer:
         self.position = context.position
         self._session = session
         self._state = session.state
-        self._has_had_batch = False
+        self._has_had_batch = self._has_same_batches = False
         self.position.release_sampler_feeds()  # those of an earlier stage
 
     @property
@@ -176,10 +176,34 @@ class LedgerDealer:
                 raise
             has_stepped = True
             self._stepper.expect_step(False)
+            self._check_first_batches()
             state.finish_batch()
             with session.requesting() as requests:
                 requests.durations_s.append(clock.read_s() - transport.waited_s - began_s)
         session.script.end_step(has_stepped, is_interrupted=False)
+
+    def note_first_batch(self, feed: Feed, batch: object) -> None:
+        session = self._session
+        if (
+            isinstance(feed, LoaderFeed)
+            and session.island.is_leader
+            and not self._setup.is_unchanged
+        ):
+            digest = digest_batch(batch)
+            with session.requesting() as requests:
+                requests.first_batch = digest
+
+    def _check_first_batches(self) -> None:
+        """Report another machine whose last note has the digest of this one's first batch."""
+        session = self._session
+        if self._has_same_batches or not session.island.is_leader:
+            return
+        own, launch = session.member.requests.first_batch, session.launch
+        for node, note in session.member.notes.items():
+            if own and note.first_batch == own and node != launch.index:
+                self._has_same_batches = True
+                report_same_batches(launch.name, launch.names[node])
+                return
 
     def _has_missed_step(self) -> bool:
         """Return whether the model that the machine has copied is beyond the script's step."""
@@ -366,18 +390,13 @@ class LedgerDealer:
     def _add_loader(self, loader: Iterable[Any]) -> Feed:
         feed, size = make_feed(loader), self._session.launch.script_place[1]
         sampler = feed.sampler
-        if isinstance(sampler, SharedBatchSampler | DistributedSampler):
-            if sampler.num_replicas != size:
-                raise ConfigError(
-                    f"loader: its sampler is for {sampler.num_replicas} ranks, but the machines "
-                    f"have {size}; torch.distributed knows only this machine. Use "
-                    "offbeat.SharedBatchSampler without num_replicas, or give DistributedSampler "
-                    "offbeat.get_world_size() and offbeat.get_rank()."
-                )
-        elif not (self._session.knows_rank or rank_was_read.is_set() or self._setup.is_unchanged):
-            self._connection.warn_on_first_rank(
-                "loader: every machine has a rank 0 of torch.distributed, so all may read the same "
-                "batches. Use offbeat.SharedBatchSampler, or split the data by offbeat.get_rank()."
+        is_split = isinstance(sampler, SharedBatchSampler | DistributedSampler)
+        if is_split and sampler.num_replicas != size:
+            raise ConfigError(
+                f"loader: its sampler is for {sampler.num_replicas} ranks, but the machines "
+                f"have {size}; torch.distributed knows only this machine. Use "
+                "offbeat.SharedBatchSampler without num_replicas, or give DistributedSampler "
+                "offbeat.get_world_size() and offbeat.get_rank()."
             )
         if isinstance(feed, SamplerFeed):
             feed = DealtFeed(loader, sampler, self._session)

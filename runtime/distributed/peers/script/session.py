@@ -131,7 +131,6 @@ class PeerSession:
             self.mailbox.changed = EmulatedCondition(self._emulation.scheduler.script)
         self.phase = Phase.NEW
         self.has_dealt = self.is_lock_step = False
-        self.knows_rank = False  # whether the script has read its rank in the run
         self.round_batches: float = launch.world_size  # of all machines, in the last step
         self.terminated_s = math.inf
         self.waited_for = connection.transport.waited_for

@@ -77,7 +77,6 @@ class PeerTeam:
 
     def get_place(self) -> tuple[int, int]:
         session, launch = self._session, self._session.launch
-        session.knows_rank = True
         first_rank, world_size = launch.script_place
         return first_rank + session.island.rank, world_size
 
@@ -189,6 +188,11 @@ class PeerTeam:
             return own
         posted = (data for _, data in sorted(gathered.values.items()) if data is not None)
         return [item for data in posted for item in decode_item(data, list[bytes])]
+
+    def pass_barrier(self) -> bool:
+        """Wait for all machines at the script's own barrier. Return False outside the run."""
+        self._meetings.gather("barrier", b"", waits_for_overdue=True)
+        return self._session.is_connected
 
     def average_buffers(self, buffers: Sequence[Tensor], mean_step: float = 0.0) -> None:
         """Average the buffers that differ between machines, such as BatchNorm's statistics.

@@ -75,6 +75,7 @@ class MemberNote(msgspec.Struct, array_like=True):
     has_spare: bool = False  # whether it still has an intact model, even an outdated one
     step: int = 0  # the last that its script has begun
     is_stop_final: bool = False  # whether its script has asked to finish the run
+    first_batch: bytes = b""  # a digest of the first that it has read from its own loader
     # Of its update:
     batches: float = 0  # of all its processes; with ``balance``, a share may be a part of one
     used: dict[str, list[int]] = {}

@@ -102,6 +102,7 @@ class ScriptRequests:
         waiting_s: Since when it has been waiting for the rounds; inf if it is not.
         snapshot: Its request for a peer's state, while it waits for that state.
         is_loading: Whether it is loading a peer's state.
+        first_batch: A digest of the first batch from its own loader, or empty.
         lacks_job: Whether it is waiting for a server method to assign it a job.
     """
 
@@ -118,6 +119,7 @@ class ScriptRequests:
     waiting_s: float = math.inf
     snapshot: SnapshotRequest | None = None
     is_loading: bool = False
+    first_batch: bytes = b""
     lacks_job: bool = False
     is_closed: bool = False
     has_exited: bool = False
@@ -351,6 +353,7 @@ class RunMember:
             self.model_round is not None,
             requests.step,
             requests.is_stop_final,
+            first_batch=requests.first_batch,
             batches=shares * self._launch.processes[self._me],
             update=update,
             last_save=self.read_last_save(),
