@@ -351,7 +351,8 @@ class DistributedOptimizer(Optimizer):
         """Whether this is the one live rank that should save and log. It is usually rank 0.
 
         Under ``offbeat launch``, another takes over if that one's machine is lost. So read it
-        each time, and do not keep it in a variable.
+        each time, and do not keep it in a variable. If the script then fails there, as for lack of
+        a log that only the main rank has opened, it restarts with ``is_main`` true from the start.
         """
         return self._replica.loop.team.is_main
 

@@ -28,6 +28,7 @@ class Attempt(msgspec.Struct):
         own_batches: The number of batches that this machine has finished in this launch.
         save_failure: Why the run folder lacks the last state; "" if it does not.
         is_paused: Whether the script has ended after a stop that does not finish the run.
+        restarts_as_main: Whether ``is_main`` is true before the restarted script has joined.
     """
 
     stage: int = 0
@@ -38,6 +39,7 @@ class Attempt(msgspec.Struct):
     own_batches: int = 0
     save_failure: str = ""
     is_paused: bool = False
+    restarts_as_main: bool = False
 
 
 def overwrite_file(path: Path, data: bytes | memoryview) -> None:

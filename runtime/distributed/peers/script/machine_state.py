@@ -126,7 +126,7 @@ class MachineState:
             self._report_continue(saved, stage)
         lost = None if self.has_loaded else self._find_lost_run(later_ends is not None)
         self._buffers.update()
-        files.earlier.save_failure = ""
+        files.earlier.save_failure, files.earlier.restarts_as_main = "", False
         self.note_attempt()
         place = script.pending["of step"]["position"] if script.pending else position.state()
         digest = secrets.token_bytes(16)

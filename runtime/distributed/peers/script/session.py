@@ -13,11 +13,13 @@ Three parties share the work:
 import atexit
 import logging
 import math
+import os
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from enum import Enum, auto
 from functools import partial
+from pathlib import Path
 from typing import TypeVar
 
 import numpy as np
@@ -30,6 +32,7 @@ from offbeat.runtime.allreduce.quorum.healing import OpenRequest
 from offbeat.runtime.allreduce.quorum.snapshots import Snapshot, SnapshotRequest
 from offbeat.runtime.distributed.comm.status import RankStatus
 from offbeat.runtime.distributed.model.parameters import copy_to_tensor
+from offbeat.runtime.distributed.peers.disk.attempts import ATTEMPT, Attempt, read_line
 from offbeat.runtime.distributed.peers.disk.machine_files import CopyFailed, pack_state
 from offbeat.runtime.distributed.peers.fleet.driven import find_emulation
 from offbeat.runtime.distributed.peers.fleet.emulated_costs import count_updates
@@ -81,6 +84,10 @@ INTERRUPTED = 130
 PAUSE_S = 0.1  # a waiting process checks for signals at this interval
 LEAVE_S = 10.0  # this long after SIGTERM, a machine leaves even if its last update is unsent
 MAX_REASON = 300  # characters
+RESTARTS_AS_MAIN = (
+    "%s has taken over optimizer.is_main, which was false there before the loop. Its script now "
+    "restarts with is_main true, so that it runs that set-up too."
+)
 
 
 class Phase(Enum):
@@ -132,6 +139,7 @@ class PeerSession:
         self.phase = Phase.NEW
         self.has_dealt = self.is_lock_step = False
         self.round_batches: float = launch.world_size  # of all machines, in the last step
+        self._was_not_main = False  # whether ``is_main`` has been False before the start
         self.terminated_s = math.inf
         self.waited_for = connection.transport.waited_for
         self.on_leave: list[Callable[[bool], None]] = []
@@ -155,6 +163,21 @@ class PeerSession:
     def applied(self) -> AppliedRound:
         """The last round that was applied to the model."""
         return self.state.applied
+
+    def find_is_main(self) -> bool:
+        """Return ``optimizer.is_main``. Only a machine that has joined can ask the run."""
+        launch = self.launch
+        if not self.island.is_leader or self.phase is Phase.SKIPPED:
+            return False
+        if self.has_started:
+            with self.mailbox.changed:
+                return self.member.ledger.main == launch.index
+        if os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") == "0" or len(launch.names) == 1:
+            is_main = launch.index == 0
+        else:  # another machine has probably taken over
+            is_main = read_line(Path(launch.scratch, ATTEMPT), Attempt).restarts_as_main
+        self._was_not_main |= not is_main
+        return is_main
 
     # -- Joining ---------------------------------------------------------------------------------
 
@@ -203,6 +226,7 @@ class PeerSession:
             start,
             lambda: files.has_own_state,
         )
+        self.member.requests.was_not_main = self._was_not_main
         self.member.read_last_save = lambda: files.states.last_save
         if self._position.log is not None:
             self._position.log.run_log.list_saves = self.member.list_saves
@@ -499,6 +523,10 @@ class PeerSession:
     def leave_alone(self, why: str, has_crashed: bool) -> None:
         """Leave and save without collective calls, since other processes may have exited."""
         if self.is_connected and self.island.is_leader:
+            if has_crashed and self._was_not_main and self.find_is_main():
+                log.warning(RESTARTS_AS_MAIN, self.launch.name)
+                self.state.files.earlier.restarts_as_main = True
+                self.state.note_attempt()
             self._leave(why, has_crashed)
             if has_crashed or self.state.files.keeps_state:
                 self.state.save_last(self._has_sound_model, is_alone=True)

@@ -82,13 +82,7 @@ class PeerTeam:
 
     @property
     def is_main(self) -> bool:
-        session = self._session
-        if not session.island.is_leader or session.phase is Phase.SKIPPED:
-            return False
-        if not session.has_started:
-            return session.launch.index == 0
-        with session.mailbox.changed:
-            return session.member.ledger.main == session.launch.index
+        return self._session.find_is_main()
 
     # -- Joining ---------------------------------------------------------------------------------
 

@@ -76,6 +76,7 @@ class MemberNote(msgspec.Struct, array_like=True):
     step: int = 0  # the last that its script has begun
     is_stop_final: bool = False  # whether its script has asked to finish the run
     first_batch: bytes = b""  # a digest of the first that it has read from its own loader
+    was_not_main: bool = False  # whether its script has read ``is_main`` as False before joining
     # Of its update:
     batches: float = 0  # of all its processes; with ``balance``, a share may be a part of one
     used: dict[str, list[int]] = {}
@@ -108,6 +109,7 @@ class Ledger(msgspec.Struct):
     stop_step: int = NEVER
     has_ended: bool = False
     main: int = 0  # the machine on which ``optimizer.is_main`` is true
+    was_main_unprepared: bool = False  # the ``was_not_main`` of that machine
 
     @property
     def is_choosing_stop(self) -> bool:
@@ -181,14 +183,27 @@ class Ledger(msgspec.Struct):
         """Choose the first machine of a meeting. Between two, replace only one that is lost.
 
         So all scripts find the same one after a meeting, whichever later round each has seen.
+
+        A script may open its log under ``is_main`` before the loop. So a machine that has found it
+        False there is the last choice. If that one crashes, it stays the main machine while it
+        restarts, and finds it True this time. Otherwise every machine would crash in turn.
         """
         if self.has_ended:  # machines now leave one by one
             return
+
+        def choose(nodes: list[int]) -> int:
+            return min(nodes, key=lambda node: (notes[node].was_not_main, node), default=self.main)
+
+        is_restarting = any(self.main in note.restarting for note in notes.values())
+        is_returning = is_restarting or (self.main in notes and not notes[self.main].was_not_main)
+        if self.was_main_unprepared and is_returning and self.main not in self.holders:
+            return
         present = [node for node in self.holders if notes[node].meeting == self.met]
         if has_met and present:
-            self.main = min(present)
+            self.main = choose(present)
         elif self.main not in (self.holders if self.batches else self.members):
-            self.main = min(self.holders, default=self.main)
+            self.main = choose(self.holders)
+        self.was_main_unprepared = self.main in notes and notes[self.main].was_not_main
 
     def find_gathered(self, posting: Posting) -> Gathered | None:
         """Return the result of the gather that a posting is for, if that is complete."""

@@ -103,6 +103,7 @@ class ScriptRequests:
         snapshot: Its request for a peer's state, while it waits for that state.
         is_loading: Whether it is loading a peer's state.
         first_batch: A digest of the first batch from its own loader, or empty.
+        was_not_main: Whether it has read ``is_main`` as False before it joined.
         lacks_job: Whether it is waiting for a server method to assign it a job.
     """
 
@@ -120,6 +121,7 @@ class ScriptRequests:
     snapshot: SnapshotRequest | None = None
     is_loading: bool = False
     first_batch: bytes = b""
+    was_not_main: bool = False
     lacks_job: bool = False
     is_closed: bool = False
     has_exited: bool = False
@@ -354,6 +356,7 @@ class RunMember:
             requests.step,
             requests.is_stop_final,
             first_batch=requests.first_batch,
+            was_not_main=requests.was_not_main,
             batches=shares * self._launch.processes[self._me],
             update=update,
             last_save=self.read_last_save(),
