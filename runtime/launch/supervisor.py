@@ -98,6 +98,7 @@ class Supervisor:
         if self._launch.is_unchanged:
             return self._run_like_torchrun(scratch)
         restarts = failures = batches = 0
+        is_new_main = False
         furthest = 0, -1  # the stage and the step of a finished batch
         while True:
             code = self._run_once(restarts)
@@ -109,6 +110,11 @@ class Supervisor:
             if self._is_stopping:
                 return INTERRUPTED
             code = read_line(scratch / FINAL_CODE, int) or code
+            # A script that has taken over ``is_main`` gets one restart, to set itself up for that.
+            is_new_main = attempt.restarts_as_main and not is_new_main
+            if is_new_main and code not in (0, INTERRUPTED, *FINAL_CODES):
+                restarts += 1
+                continue
             if self._is_final(code):
                 return code
             why = describe_exit(code)

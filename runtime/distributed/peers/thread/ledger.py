@@ -75,8 +75,6 @@ class MemberNote(msgspec.Struct, array_like=True):
     has_spare: bool = False  # whether it still has an intact model, even an outdated one
     step: int = 0  # the last that its script has begun
     is_stop_final: bool = False  # whether its script has asked to finish the run
-    first_batch: bytes = b""  # a digest of the first that it has read from its own loader
-    was_not_main: bool = False  # whether its script has read ``is_main`` as False before joining
     # Of its update:
     batches: float = 0  # of all its processes; with ``balance``, a share may be a part of one
     used: dict[str, list[int]] = {}
@@ -86,6 +84,9 @@ class MemberNote(msgspec.Struct, array_like=True):
     distance: Distance | None = None
     update: RoundNote = msgspec.field(default_factory=RoundNote)
     last_save: LastSave | None = None  # of the state on its disk
+    # Of its script:
+    first_batch: bytes = b""  # a digest of the first that it has read from its own loader
+    was_not_main: bool = False  # whether it has read ``is_main`` as False before joining
 
 
 class Ledger(msgspec.Struct):
