@@ -156,6 +156,11 @@ def load_state(
     replica.check_not_averaged("load_state_dict()")
     replica.synchronize(checks_model=False)
     plain, entry = ranks.run_on_all(lambda: _select_entry(replica, settings, state_dict))
+    if len(set(ranks.gather("format" in entry))) > 1:
+        raise ConfigError(
+            "load_state_dict: on some ranks this is not the state of a DistributedOptimizer, but "
+            "a plain optimiser's. Load the same checkpoint on all."
+        )
     if any(ranks.gather(entry.get("is_alone"))):  # two such states may have different anchors
         entry = _broadcast_entry(replica, entry)
     saved = ranks.gather((entry["steps"], entry["settings"][WORLD_SIZE], entry.get("index")))
