@@ -2,8 +2,10 @@
 
 import json
 import math
+import time
 from pathlib import Path
 
+import pytest
 import torch
 import torch.distributed as dist
 from simulated_device import simulate
@@ -11,6 +13,7 @@ from torch import nn
 
 import offbeat
 from offbeat.algorithms.compression import compiled
+from offbeat.core.errors import ConfigError
 
 
 def wrap(model, method="allreduce", topology=None):
@@ -33,8 +36,16 @@ def share_file(name):
     model = nn.Linear(2, 1)
     optimizer = wrap(model)
     take_step(model, optimizer)
-    dist.all_reduce(torch.ones(1))
-    dist.barrier(dist.new_group())
+    with pytest.raises(
+        ConfigError, match=r"dist.all_reduce\(\) reaches only .* optimizer.all_gather"
+    ):
+        dist.all_reduce(torch.ones(1))
+    dist.all_reduce(torch.ones(1), group=dist.new_group())
+    if name == "a":
+        time.sleep(0.5)
+        Path("early").write_text("")
+    dist.barrier()
+    assert Path("early").exists()
     with optimizer.averaged():
         if name == "a":
             Path("model").write_text("final")

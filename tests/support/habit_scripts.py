@@ -47,8 +47,7 @@ def gather_values(method, slow_s=0.0):
         model(torch.ones(2)).sum().backward()
         optimizer.step()
     dist.barrier()
-    for _ in range(2):
-        dist.all_reduce(torch.ones(1))
+    seen["all_reduce"] = find_error(dist.all_reduce, torch.ones(1))
     optimizer.close()
     return seen
 

@@ -91,7 +91,7 @@ HARMFUL = {
     "swap back afterwards": (do_nothing, swap_in_average, swap_back, "trains on"),
     "exception": (do_nothing, fail_halfway, do_nothing, "trains on"),
     "unmerge afterwards": (do_nothing, merge, unmerge, "changed back after it"),
-    "merge beforehand": (merge, unmerge, do_nothing, "changed back inside it"),
+    "merge beforehand": (merge, unmerge, do_nothing, "trains on"),
     "merge and reset": (do_nothing, merge_and_reset, do_nothing, "trains on"),
     "assign": (do_nothing, lambda m: load_other_weights(m, assign=True), do_nothing, "replaced"),
     "new module": (

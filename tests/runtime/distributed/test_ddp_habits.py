@@ -46,15 +46,16 @@ def test_all_gather_returns_the_values_of_all_ranks_under_torchrun(method, pool)
         pytest.param("allreduce", 8, marks=pytest.mark.wide),
     ],
 )
-def test_under_launch_all_gather_reaches_all_machines_and_all_reduce_warns(
+def test_under_launch_all_gather_reaches_all_machines_and_all_reduce_is_refused(
     method, slow_s, tmp_path
 ):
     options = {"function": "gather_values", "method": method, "slow_s": slow_s}
-    results, log = launch(tmp_path, "ab", options, timeout_s=4 if slow_s else 30)
+    results, _ = launch(tmp_path, "ab", options, timeout_s=4 if slow_s else 30)
     check_gathered(results)
-    (warning,) = (line for line in log.splitlines() if "optimizer.all_gather(value)" in line)
-    assert "habit_scripts.py" in warning
-    assert "dist.all_reduce()" in warning
+    for seen in results:
+        assert seen["all_reduce"].startswith("habit_scripts.py, line")
+        assert "dist.all_reduce()" in seen["all_reduce"]
+        assert "optimizer.all_gather(value)" in seen["all_reduce"]
 
 
 @pytest.mark.parametrize(

@@ -21,12 +21,11 @@ def launch(folder, function, **options):
     return [json.loads((folder / f"{name}.json").read_text()) for name in "ab"]
 
 
-def test_a_barrier_warns_once_also_after_close_and_its_advice_works(tmp_path):
+def test_the_default_group_refuses_an_all_reduce_and_has_a_barrier_of_all_machines(tmp_path):
     assert launch(tmp_path, "share_file") == [[2, "final"]] * 2
     before, after = (tmp_path / "b.log").read_text().split("closed\n", 1)
-    assert "dist.all_reduce() reaches only" in before
     assert "barrier" not in before.replace(str(tmp_path), "")
-    assert after.count("dist.barrier() reaches only") == 1
+    assert after.count("a barrier waits only") == 1
     assert "optimizer.all_gather(None)" in after
 
 

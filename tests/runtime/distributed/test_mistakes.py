@@ -59,7 +59,7 @@ ON_ALL_RANKS = {
     "nobody to gossip with": lambda: {"model": DistributedDataParallel(nn.Linear(3, 2))},
     "is asynchronous gossip": lambda: {"algorithm": "ad-psgd"},
     "needs a parameter server": lambda: {"algorithm": "fedavg"},
-    'Use "diloco(allreduce=ring)"': lambda: {"algorithm": "diloco"},
+    'Use "async-diloco" with local_steps': lambda: {"algorithm": "diloco"},
     "cedas makes its own step": lambda: {"algorithm": "cedas"},
     "motef tracks every gradient": lambda: {"algorithm": "motef", "local_steps": 2},
     "5 nodes": lambda: {"topology": lambda k: nx.cycle_graph(5)},

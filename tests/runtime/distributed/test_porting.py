@@ -140,10 +140,7 @@ def load_without_step(rank, how):
     if how != "untrained":
         plain.step()
     saved = save_and_load(plain.state_dict())
-    with (
-        collect_warnings() as warnings,
-        offbeat.DistributedOptimizer(model, plain, "allreduce") as optimizer,
-    ):
+    with offbeat.DistributedOptimizer(model, plain, "allreduce") as optimizer:
         if how == "too early":
             optimizer.resume_at(1)
         if how not in ("before wrapping", "untrained"):
@@ -153,9 +150,10 @@ def load_without_step(rank, how):
         if how == "plain loop":
             compute_loss(model, batch).backward()
             optimizer.step()
-        else:
-            assert optimizer.run_step == 0
-    return sum("resume_at(step)" in text for text in warnings)
+        try:
+            return optimizer.run_step
+        except offbeat.ConfigError as error:
+            return "resume_at(step)" in str(error) and "refused"
 
 
 @WIDE
@@ -163,9 +161,9 @@ def load_without_step(rank, how):
     "how",
     ["loaded", "before wrapping", "stateless", "too early", "plain loop", "given", "untrained"],
 )
-def test_a_trained_state_without_a_step_gets_a_warning(pool, how):
-    expected = how not in ("given", "untrained")
-    assert pool.run(load_without_step, how) == [expected] + [0] * (N - 1)
+def test_a_trained_state_without_a_step_has_no_run_step(pool, how):
+    expected = {"given": 0, "untrained": 0, "plain loop": 1}.get(how, "refused")
+    assert pool.run(load_without_step, how) == [expected] * N
 
 
 def misuse_resume_at(rank):
@@ -387,17 +385,18 @@ def clip_own_gradient(rank, is_scaled, island, clips):
                 optimizer.zero_grad()
                 scaler.scale(compute_loss(model, batch)).backward()
                 scaler.unscale_(optimizer)
+                nn.utils.clip_grad_norm_(model.parameters(), 0.1)
                 if clips:
-                    nn.utils.clip_grad_norm_(model.parameters(), 0.1)
+                    nn.utils.clip_grad_value_(model.parameters(), 0.1)
                 scaler.step(optimizer)
                 scaler.update()
-    return sum("max_grad_norm" in text for text in warnings)
+    return sum("clip_grad_norm_" in text for text in warnings)
 
 
 @WIDE
 @pytest.mark.parametrize("clips", [False, True])
 @pytest.mark.parametrize(("is_scaled", "island"), [(True, 0), (False, 1), (False, 2), (True, 2)])
-def test_clipping_before_the_mean_gets_a_warning(pool, is_scaled, island, clips):
+def test_only_clipping_by_value_gets_a_warning(pool, is_scaled, island, clips):
     assert sum(pool.run(clip_own_gradient, is_scaled, island, clips)) == clips
 
 
