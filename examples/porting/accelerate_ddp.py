@@ -30,9 +30,10 @@ steps_per_epoch = len(data) // (BATCH * ACCUMULATE * processes)
 
 model = nn.Sequential(nn.Linear(64, 32), nn.Tanh(), nn.Linear(32, 10))
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.02)
-# Accelerate advances a prepared scheduler once for each process.
-scheduler = get_scheduler("linear", optimizer, 5 * processes, 60 * processes)
 loader = DataLoader(data, BATCH, shuffle=True)
+# This length counts all processes' batches, and a prepared scheduler advances once for each.
+updates = (EPOCHS + 1) * len(loader) // ACCUMULATE
+scheduler = get_scheduler("linear", optimizer, 5 * processes, updates)
 model, optimizer, loader, scheduler = accelerator.prepare(model, optimizer, loader, scheduler)
 first_step = 0
 if len(sys.argv) > 2:

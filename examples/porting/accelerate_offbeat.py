@@ -34,8 +34,11 @@ steps_per_epoch = len(data) // (BATCH * ACCUMULATE * processes)
 
 model = nn.Sequential(nn.Linear(64, 32), nn.Tanh(), nn.Linear(32, 10))
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.02)
-# Accelerate advances a prepared scheduler once for each process.
-scheduler = get_scheduler("linear", optimizer, 5 * processes, 60 * processes)
+loader = DataLoader(data, BATCH, shuffle=True)
+# This length counts all processes' batches, and a prepared scheduler advances once for each.
+updates = (EPOCHS + 1) * len(loader) // ACCUMULATE
+scheduler = get_scheduler("linear", optimizer, 5 * processes, updates)
+# Replace the loader only here, where prepare() has divided its length.
 loader = DataLoader(data, batch_sampler=offbeat.SharedBatchSampler(data, BATCH))
 model = accelerator.prepare_model(model, evaluation_mode=True)  # all but DDP
 wrapper = offbeat.DistributedOptimizer(model, optimizer, "allreduce", balance="micro-batches")

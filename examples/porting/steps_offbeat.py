@@ -36,7 +36,7 @@ def get_batch():
 
 model = nn.Sequential(nn.Embedding(256, 16), nn.Flatten(), nn.Linear(16 * LENGTH, 256))
 optimizer = torch.optim.AdamW(model.parameters())
-optimizer = offbeat.DistributedOptimizer(model, optimizer, "async-allreduce(max_grad_norm=1.0)")
+optimizer = offbeat.DistributedOptimizer(model, optimizer, "async-allreduce")
 if len(sys.argv) > 2:
     saved = torch.load(sys.argv[2])
     model.load_state_dict(saved["model"])
@@ -49,6 +49,7 @@ for step in range(optimizer.run_step, STEPS):
         for index, (inputs, targets) in enumerate(micro_batches):
             with optimizer.no_sync() if index < len(micro_batches) - 1 else nullcontext():
                 (nn.functional.cross_entropy(model(inputs), targets) / accumulate).backward()
+        nn.utils.clip_grad_norm_(model.parameters(), 1.0)
         optimizer.step()
         optimizer.zero_grad()
     if (step + 1) % SAVE_EVERY == 0:

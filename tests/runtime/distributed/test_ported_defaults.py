@@ -87,6 +87,7 @@ def follow_own_count(rank, habit):
 )
 def test_a_rate_that_follows_a_ranks_own_count_is_refused(habit, message, pool):
     assert all(message in text for text in pool.run(follow_own_count, habit))
+    pool.restart()
 
 
 def test_machines_that_seed_by_torchs_rank_are_refused(tmp_path):
