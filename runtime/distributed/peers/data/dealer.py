@@ -106,7 +106,7 @@ class DealtFeed(SamplerFeed):
         return {"used": self.plan.find_used(used)}
 
 
-class Turn(NamedTuple):
+class BatchTurn(NamedTuple):
     """Whether the machine takes a batch now, its reserved batches, and the step of a stop."""
 
     is_due: bool
@@ -333,7 +333,7 @@ class LedgerDealer:
             return True if epoch_end <= step_end else None
         return False if epoch_end >= step_end else None
 
-    def _find_turn(self, feed: Feed, count: int, size: int) -> Turn | None:
+    def _find_turn(self, feed: Feed, count: int, size: int) -> BatchTurn | None:
         """Return whether to take ``count`` batches, in a step of ``size`` batches per process."""
         session, step = self._session, self.position.step
         member, ledger = session.member, session.member.ledger
@@ -372,9 +372,11 @@ class LedgerDealer:
                 member.requests.lacks_job = True
                 return None
             is_due = bool(duty)
-        return Turn(is_due, reserved, ledger.stop_step)
+        return BatchTurn(is_due, reserved, ledger.stop_step)
 
-    def _claim_turn(self, turn: Turn | None, batch: TakenBatch, needed: int) -> Turn | None:
+    def _claim_turn(
+        self, turn: BatchTurn | None, batch: TakenBatch, needed: int
+    ) -> BatchTurn | None:
         requests = self._session.member.requests
         if turn is None:
             return None
