@@ -90,7 +90,7 @@ def compute_gradient(network, rank, step, no_sync, passes=1, odd=None, clips=Fal
             nn.functional.mse_loss(network(x), y).backward()
     last = network.layers[-1].weight
     if clips:
-        nn.utils.clip_grad_norm_(network.parameters(), 0.01)
+        nn.utils.clip_grad_value_(network.parameters(), 0.001)
     if odd == "clamp":
         last.grad.data.clamp_(-1e-3, 1e-3)
     if odd == "replace":

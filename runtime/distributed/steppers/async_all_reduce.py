@@ -134,6 +134,7 @@ class AsyncAllReduceStepper(LateGradientStepper[GradientDetail]):
 
     def on_gradient(self, index: int) -> None:
         super().on_gradient(index)
+        self._clipping.has_own_gradient = True
         if not self._connection.ranks.is_wrapped:
             self._note_version(index)
         elif index == next(iter(self._reached)):
@@ -243,6 +244,7 @@ class AsyncAllReduceStepper(LateGradientStepper[GradientDetail]):
             self._parameters.reshard()
             self._check_not_resized()
             self._previous = self._parameters.read_parameters()
+        self._clipping.has_own_gradient = False
         self._step_on(mean, detail.info)
         if self.divider is not None:
             self.divider.set_speeds(detail.speeds)

@@ -22,18 +22,24 @@ _open: "weakref.WeakSet[ClipRequests]" = weakref.WeakSet()
 
 
 class ClipRequests:
-    """Collects the script's calls of ``clip_grad_norm_`` on the ``parameters``, until ``close``."""
+    """Collects the script's calls of ``clip_grad_norm_`` on the ``parameters``.
+
+    Attributes:
+        has_own_gradient: Whether they hold this rank's gradient. Otherwise a call clips at once, as
+            in a step hook, where they hold the mean, or in an evaluation.
+    """
 
     def __init__(self, parameters: LoopParameters) -> None:
         self._indices = {id(p): index for index, p in enumerate(parameters.parameters())}
         self._requests: Settings = {}
+        self.has_own_gradient = False
         intercept_clipping(_request_clipping)
         _open.add(self)
 
     def add(self, tensors: Sequence[Tensor], max_norm: float, norm_type: float) -> bool:
-        """Note a call, and return False if it is about the gradients of another model."""
+        """Note a call, and return False if it is not about this rank's own gradient."""
         has_gradient = [id(p) in self._indices for p in tensors if p.grad is not None]
-        if not (has_gradient and all(has_gradient)):
+        if not (self.has_own_gradient and has_gradient and all(has_gradient)):
             return False
         indices = sorted({self._indices[id(p)] for p in tensors if id(p) in self._indices})
         listed = [] if len(indices) == len(self._indices) else indices
@@ -43,6 +49,7 @@ class ClipRequests:
     def take(self) -> Settings:
         """Return the calls since the last gradient was handed over."""
         requests, self._requests = self._requests, {}
+        self.has_own_gradient = False
         return requests
 
     def close(self) -> None:

@@ -565,10 +565,10 @@ def clip_locally(rank):
     with watch_warnings() as warn, nobody_late():
         script.run_until(2)
         assert not warn.called
-        script.run_until(4, lambda: nn.utils.clip_grad_norm_(script.model.parameters(), 0.1))
+        script.run_until(4, lambda: nn.utils.clip_grad_value_(script.model.parameters(), 0.1))
     script.optimizer.close()
     return str(warn.mock_calls)
 
 
-def test_clipping_a_ranks_own_gradient_gets_a_warning(pool):
-    assert "max_grad_norm" in pool.run(clip_locally)[0]
+def test_clipping_a_ranks_own_gradient_by_value_gets_a_warning(pool):
+    assert "clip_grad_norm_" in pool.run(clip_locally)[0]

@@ -112,6 +112,11 @@ def clip(rank, method, options):
     torch.manual_seed(0)
     model = torch.nn.Linear(8, 3)
     plain = torch.optim.SGD(model.parameters(), 0.1)
+
+    @plain.register_step_pre_hook
+    def clip_mean(*_):
+        clip_grad_norm_(model.bias, 0.05)
+
     torch.manual_seed(rank)
     with offbeat.DistributedOptimizer(model, plain, method) as optimizer:
         for _ in range(5):  # in a plain loop, no rank is late
