@@ -9,10 +9,15 @@ import hashlib
 import logging
 import re
 import sys
+from collections.abc import Mapping
 from pathlib import Path
+
+import numpy as np
+from torch import Tensor
 
 from offbeat.core.errors import ConfigError
 from offbeat.runtime.distributed.state.state_codec import encode_state
+from offbeat.runtime.distributed.state.trees import iterate_leaves
 
 log = logging.getLogger("offbeat")
 
@@ -25,10 +30,16 @@ SAME_BATCHES = (
 
 
 def digest_batch(batch: object) -> bytes:
-    """Return a digest of a batch, which is empty if it has more than tensors and plain values."""
+    """Return a digest of a batch's tensors, arrays and texts; empty if it cannot have one."""
+    tree = dict(batch) if isinstance(batch, Mapping) else batch  # such as a BatchEncoding
+    leaves = [
+        leaf for _, leaf in iterate_leaves(tree) if isinstance(leaf, Tensor | np.ndarray | str)
+    ]
+    if not leaves:  # as from ``range(steps)``, if the loop draws its data itself
+        return b""
     try:
-        return hashlib.blake2b(encode_state([batch]).data, digest_size=8).digest()
-    except ConfigError:
+        return hashlib.blake2b(encode_state(leaves).data, digest_size=8).digest()
+    except ConfigError:  # such as an array of objects
         return b""
 
 

@@ -8,6 +8,7 @@ import logging
 import sys
 from collections.abc import Callable
 from pathlib import Path
+from traceback import walk_stack
 from types import FrameType
 from weakref import WeakMethod
 
@@ -83,11 +84,13 @@ def _is_in_library(frame: FrameType) -> bool:
 
 def _find_caller() -> tuple[str, FrameType | None]:
     """Return the function of ``torch.distributed`` that is running, and the frame that wants it."""
-    frame: FrameType | None = sys._getframe()
-    call = ""
-    while frame is not None and frame.f_globals.get("__name__") in WRAPPERS:
-        if frame.f_globals["__name__"] == dist.distributed_c10d.__name__:
-            call = frame.f_code.co_name
+    call, frame = "", None
+    for inner, _ in walk_stack(sys._getframe()):  # a torch function mode enters the call again
+        if (module := inner.f_globals.get("__name__")) in WRAPPERS:
+            frame = inner.f_back
+            call = inner.f_code.co_name if module == dist.distributed_c10d.__name__ else call
+    patched = getattr(getattr(dist, call, None), "__code__", None)  # as by a profiler
+    if frame is not None and frame.f_code is patched:
         frame = frame.f_back
     while frame is not None and _is_in_library(frame) and frame.f_code.co_name in BARRIER_FUNCTIONS:
         frame = frame.f_back
