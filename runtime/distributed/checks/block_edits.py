@@ -52,7 +52,9 @@ class _Block(NamedTuple):
     start: Tensor  # samples of the parameters
     end: Tensor
     values: list[tuple[Tensor, Tensor]]  # the changed parameters and the buffers, with copies
-    memories: list[tuple[Tensor, Tensor]]  # the parameters that it has given other memory
+    memories: list[
+        tuple[torch.nn.Parameter, Tensor]
+    ]  # the parameters that it has given other memory
 
 
 class BlockEdits:

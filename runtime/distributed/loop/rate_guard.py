@@ -156,11 +156,11 @@ class RateGuard:
         self._context.connection.board.fail_on_all_ranks(text)
 
 
-def _wrap_schedulers(kind: type) -> None:
+def _wrap_schedulers(kind: type[LRScheduler]) -> None:
     """Let the guards see ``step()`` of this class and its subclasses, since torch has no hook."""
     if kind not in _wrapped and "step" in vars(kind):
         _wrapped.add(kind)
-        kind.step = _wrap_step(vars(kind)["step"])  # type: ignore[attr-defined]
+        kind.step = _wrap_step(vars(kind)["step"])  # type: ignore[method-assign]
     for subclass in kind.__subclasses__():
         _wrap_schedulers(subclass)
 
