@@ -42,7 +42,7 @@ def train(
         from torch.distributed.fsdp import fully_shard
 
         fully_shard(model)
-    adamw = torch.optim.AdamW(model.parameters(), LR)
+    adamw = getattr(torch.optim, options.pop("kind", "AdamW"))(model.parameters(), LR)
     optimizer = offbeat.DistributedOptimizer(model, adamw, method, **options)
     scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, decay)
     optimizer.register_state(scheduler=scheduler)

@@ -63,7 +63,7 @@ def test_under_launch_all_gather_reaches_all_machines_and_all_reduce_is_refused(
     [
         ("asgrad", "Embedding"),
         ("shuffled-auto", "Embedding"),
-        ("delayed-nesterov-auto", "EmbeddingBag"),
+        ("delayed-nesterov-auto(correct_drift=false)", "EmbeddingBag"),
     ],
 )
 def test_an_embedding_with_max_norm_trains_one_model(method, kind, pool):

@@ -135,7 +135,7 @@ def test_a_machine_of_two_processes_corrects_its_drift(tmp_path):
 @pytest.mark.parametrize(
     "stage",
     [
-        {"method": "shuffled-auto(compressor=int4)", "bad_batch": 3},
+        {"method": "shuffled-auto(compressor=int4)", "bad_batch": 3, "kind": "Adamax"},
         {"method": "delayed-nesterov-auto(compressor=int4)", "local_steps": 3},
         {"method": "asgrad(compressor=int4)", "bad_batch": 3},
         {"method": "shuffled"},
