@@ -8,7 +8,6 @@ import pkgutil
 import signal
 import sys
 import threading
-from contextlib import nullcontext
 from pathlib import Path
 
 from offbeat.core import system
@@ -62,7 +61,7 @@ def main() -> None:
     preload_modules(["torch.distributed"])
     from torch.distributed import TCPStore
 
-    from offbeat.runtime.launch.unported import stop_if_unported
+    from offbeat.runtime.launch.unported import refusing_unported
 
     if rank == 0:
         address = os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])
@@ -72,8 +71,6 @@ def main() -> None:
         from offbeat.runtime.launch.unchanged import UnchangedProcess
 
         unchanged = UnchangedProcess(launch)
-    else:
-        stop_if_unported(launch)
     install_breakpoint_hook(launch, rank)
     if (preloaded := get_preloaded()) is not None:
         EarlyVariables(preloaded, Path(launch.scratch), rank).watch()
@@ -83,7 +80,7 @@ def main() -> None:
 
         guard_timed_script(launch)
     try:
-        run_script(nullcontext() if unchanged is None else unchanged.running())
+        run_script(refusing_unported(launch) if unchanged is None else unchanged.running())
     except Exception as error:
         log_failure(error)
         raise

@@ -168,6 +168,25 @@ def test_steps_without_gradients_may_precede_the_wrapper_and_any_may_follow(tmp_
 
 
 @pytest.mark.wide
+@pytest.mark.parametrize(("wraps", "end"), [(True, ""), (False, ""), (False, "raise SystemExit")])
+def test_a_port_may_step_first_but_fails_if_it_never_wraps(tmp_path, wraps, end):
+    body = f"""
+model.weight.sum().backward()
+sgd.step()
+if {wraps}:
+    with offbeat.DistributedOptimizer(model, sgd, "allreduce") as optimizer:
+        for _ in optimizer.batches(lambda: None):
+            model.weight.sum().backward()
+            optimizer.step()
+print("it went on")
+{end}
+"""
+    output = run_script(tmp_path, body, code=0 if wraps else ConfigError.exit_code).output
+    assert "it went on" in output
+    assert ("pass --ddp train.py" in output) != wraps
+
+
+@pytest.mark.wide
 def test_a_loader_that_each_epoch_makes_again_resumes_without_a_warning(tmp_path):
     output = run_script(tmp_path, NEW_LOADERS).output
     assert "trained to step 24" in output
