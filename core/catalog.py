@@ -101,7 +101,7 @@ PARTS = {
         "algorithms.compression.powersgd": ["powersgd"],
         "algorithms.compression.quantile": ["quantile"],
         "algorithms.compression.randk": ["randk"],
-        "algorithms.compression.rotated": ["rotated1"],
+        "algorithms.compression.rotated": ["rotated1", "rotated2"],
         "algorithms.compression.sign": ["scaled-sign", "sign"],
         "algorithms.compression.statistical": ["statistical"],
         "algorithms.compression.threshold": ["bernoulli", "threshold"],

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from offbeat.algorithms.compression.powersgd import powersgd
     from offbeat.algorithms.compression.quantile import quantile
     from offbeat.algorithms.compression.randk import randk
-    from offbeat.algorithms.compression.rotated import rotated1
+    from offbeat.algorithms.compression.rotated import rotated1, rotated2
     from offbeat.algorithms.compression.sign import scaled_sign, sign
     from offbeat.algorithms.compression.statistical import statistical
     from offbeat.algorithms.compression.threshold import bernoulli, threshold
@@ -57,6 +57,7 @@ __all__ = [
     "quantile",
     "randk",
     "rotated1",
+    "rotated2",
     "scaled_sign",
     "sign",
     "statistical",

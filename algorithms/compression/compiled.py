@@ -25,7 +25,7 @@ MAX_BLOCK = 2**14  # of absmax; a longer one would leave the cache
 NO_FLOATS = np.empty(0, np.float32)
 NO_BYTES = np.empty(0, np.uint8)
 
-Family = Literal["levels", "signs", "rotated", "rows"]
+Family = Literal["levels", "signs", "rotated", "rows", "rotated_rows"]
 Loop = Callable[..., Any]
 
 log = logging.getLogger("offbeat")
@@ -54,7 +54,7 @@ def load_loop(
 
 def load_kernels(family: Family, entries: int, dtype: np.dtype) -> Kernels | None:
     """Like ``load_loop``, for both loops of a ``family``."""
-    loading_entries = ROTATED_LOADING_ENTRIES if family == "rotated" else LOADING_ENTRIES
+    loading_entries = ROTATED_LOADING_ENTRIES if "rotated" in family else LOADING_ENTRIES
     encode = load_loop(f"encode_{family}", entries, dtype, loading_entries)
     decode = encode and load_loop(f"decode_{family}", entries, dtype, loading_entries)
     return Kernels(encode, decode) if encode and decode else None

@@ -27,10 +27,12 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
+from numpy.typing import NDArray
 
 from offbeat.algorithms.compression.arrays import allocate_like, cast, view_as
 from offbeat.algorithms.compression.row_formats import (
     IntegerRows,
+    RowFormat,
     borrow_bits,
     clip_integers,
     find_row_maxima,
@@ -64,7 +66,7 @@ class EntryScales(NamedTuple):
 
     Attributes:
         rounds: The number of those means.
-        entries: Each entry's boost and countdown, as uint8 ``[m, block]``.
+        entries: Each entry's boost, and what else the format keeps of it, as uint8 ``[m, block]``.
         peaks: The exponent of each block's largest recent step, as uint8 ``[m]``.
     """
 
@@ -108,17 +110,49 @@ def drop_stale_errors(errors: Any, scales: EntryScales | None, scratch: Any) -> 
     return scratch
 
 
-def parse_scales(data: bytes, count: int, block: int) -> EntryScales:
-    """Return the scales of ``count`` blocks that were dumped as ``data``, or raise PeerError."""
-    expected = COUNTER_BYTES + count * (block + 1)
-    if len(data) != expected:
-        raise PeerError(f"the scales of a quantised mean have {len(data)} bytes, not {expected}")
-    rounds = int.from_bytes(data[:COUNTER_BYTES], "little")
-    array = np.frombuffer(data, np.uint8)[COUNTER_BYTES:].copy()
-    entries, peaks = array[: count * block].reshape(count, block), array[count * block :]
-    if rounds >= 2**63 or (entries & BOOST_MASK).max(initial=0) > MAX_BOOST:
-        raise PeerError("the scales of a quantised mean are out of range")
-    return EntryScales(rounds, entries, peaks)
+class ScaledFormat(RowFormat):
+    """A format whose rows depend on ``EntryScales``, which all nodes derive from the means."""
+
+    first_entry = 0  # each entry's byte before the first mean
+
+    def parse_scales(self, data: bytes, count: int) -> EntryScales:
+        """Return the scales of ``count`` blocks that ``data`` is a dump of, or raise PeerError."""
+        size = count * self.block
+        if len(data) != (expected := COUNTER_BYTES + size + count):
+            raise PeerError(
+                f"the scales of a quantised mean have {len(data)} bytes, not {expected}"
+            )
+        rounds = int.from_bytes(data[:COUNTER_BYTES], "little")
+        array = np.frombuffer(data, np.uint8)[COUNTER_BYTES:].copy()
+        entries, peaks = array[:size].reshape(count, self.block), array[size:]
+        if rounds >= 2**63 or not self.are_entries_valid(entries):
+            raise PeerError("the scales of a quantised mean are out of range")
+        return EntryScales(rounds, entries, peaks)
+
+    def are_entries_valid(self, entries: NDArray) -> bool:
+        """Return whether an update can give these bytes."""
+        raise NotImplementedError
+
+    def advance_scales(
+        self, scales: EntryScales | None, rows: Any, pieces: list[slice]
+    ) -> EntryScales:
+        """Return the ``scales`` after the mean ``rows``, which it reads in these ``pieces``."""
+        rounds = 0 if scales is None else scales.rounds
+        if scales is not None and not is_update(scales):
+            return scales._replace(rounds=rounds + 1)
+        entries = allocate_like(rows, (len(rows), self.block), np.uint8)
+        new = EntryScales(rounds + 1, entries, allocate_like(rows, (len(rows),), np.uint8))
+        if scales is None:
+            new.entries[...], new.peaks[...] = self.first_entry, 0
+            scales = new._replace(rounds=0)
+        for piece in pieces:
+            updated = self._update_scales(scales.select_blocks(piece), rows[piece])
+            new.entries[piece], new.peaks[piece] = updated
+        return new
+
+    def _update_scales(self, scales: EntryScales, rows: Any) -> tuple[Any, Any]:
+        """Return the next entries and peaks."""
+        raise NotImplementedError
 
 
 def _read_boosts(scales: EntryScales | None) -> Any:
@@ -139,12 +173,14 @@ def _expand_cuts(codes: Any) -> Any:
     return get_namespace(codes).maximum(codes, 2 * codes - 8)
 
 
-class ScaledRows(IntegerRows):
+class ScaledRows(IntegerRows, ScaledFormat):
     """A block's codes, followed by 8 bits of exponent and 4 of mantissa of its step, and its cut.
 
     A code is the level plus 8 or 128. In an update, the code 0 marks an entry that is zero on all
     nodes. A row of zero bytes has the step 0 and the largest cut, so it stands for such zeros.
     """
+
+    first_entry = READY
 
     def write_rows(
         self,
@@ -213,25 +249,10 @@ class ScaledRows(IntegerRows):
         bits <<= EXPONENT
         return lib.subtract((steps + (cuts << EXPONENT))[:, None], bits, out=bits)
 
-    def advance_scales(
-        self, scales: EntryScales | None, rows: Any, pieces: list[slice]
-    ) -> EntryScales:
-        """Return the ``scales`` after the mean ``rows``, which it reads in these ``pieces``."""
-        rounds = 0 if scales is None else scales.rounds
-        if scales is not None and not is_update(scales):
-            return scales._replace(rounds=rounds + 1)
-        entries = allocate_like(rows, (len(rows), self.block), np.uint8)
-        new = EntryScales(rounds + 1, entries, allocate_like(rows, (len(rows),), np.uint8))
-        if scales is None:
-            new.entries[...], new.peaks[...] = READY, 0
-            scales = new
-        for piece in pieces:
-            updated = self._update_scales(scales.select_blocks(piece), rows[piece])
-            new.entries[piece], new.peaks[piece] = updated
-        return new
+    def are_entries_valid(self, entries: NDArray) -> bool:
+        return bool((entries & BOOST_MASK).max(initial=0) <= MAX_BOOST)
 
     def _update_scales(self, scales: EntryScales, rows: Any) -> tuple[Any, Any]:
-        """Return the next entries and peaks."""
         lib = get_namespace(rows)
         exponents, old_peaks = self.read_steps(rows) >> EXPONENT, cast(scales.peaks, np.int32)
         is_finite = exponents != NOT_FINITE

@@ -27,6 +27,11 @@ EXPONENT = 23
 MAX_BOOST = 22
 BOOST_MASK = 31
 READY = 32
+DENSE, MASKED, SPIKY = range(3)
+OUTER_LEVEL, DROPPED, SPIKE, TIE = 0.996**2, 2.0**-17, 2.0**-6, 2.0**-17
+OFFSET, SMALL, MIN_SCALE = 2.0**-6, 2.0**-30, 2.0**-74
+MAX_CHANGE, MAX_EIGHTHS = 16, 8 * MAX_BOOST
+COLUMN_SHIFTS = 0, 3, 5, 1, 6, 2, 7, 7, 4, 1, 0, 6, 2, 5, 3, 4
 PREFETCH_AHEAD, CACHE_LINE = 512, 16  # entries
 MAX_VECTORS = 24
 ADD, SUBTRACT, MULTIPLY, DIVIDE, COPY, NARROW = range(6)
@@ -258,6 +263,13 @@ def _emit_hadamard(builder: Any, block: Any) -> Any:
     return block
 
 
+def _emit_sum(builder: Any, sums: Any) -> Any:
+    for half in 64, 32, 16, 8, 4, 2, 1:
+        lower = _emit_selection(builder, sums, range(half))
+        sums = builder.fadd(lower, _emit_selection(builder, sums, range(half, 2 * half)))
+    return builder.extract_element(sums, ir.IntType(32)(0))
+
+
 @intrinsic
 def _encode_rotated_block(typing_context: Any, values: Any, factors: Any, bits: Any) -> Any:
     """Write the signs of H (values * factors) to ``bits``, and return its mean magnitude."""
@@ -272,10 +284,7 @@ def _encode_rotated_block(typing_context: Any, values: Any, factors: Any, bits: 
         magnitudes = builder.and_(as_integers, _BLOCK_INTEGERS([MAGNITUDE] * BLOCK))
         sums = builder.bitcast(magnitudes, _BLOCK_FLOATS)
         sums = builder.fmul(sums, _BLOCK_FLOATS([1 / BLOCK] * BLOCK))
-        for half in 64, 32, 16, 8, 4, 2, 1:
-            lower = _emit_selection(builder, sums, range(half))
-            sums = builder.fadd(lower, _emit_selection(builder, sums, range(half, 2 * half)))
-        return builder.extract_element(sums, ir.IntType(32)(0))
+        return _emit_sum(builder, sums)
 
     return float32(values, factors, bits), generate
 
@@ -488,6 +497,223 @@ def decode_rows(
                 values[i] = steps[i] * float32(np.int8((codes[i] if codes[i] else zero) - offset))
 
 
+# -- The rotated rows of an all-reduce -----------------------------------------------------------
+
+_COLUMNS = [i ^ COLUMN_SHIFTS[i % 16] << 4 for i in range(BLOCK)]
+
+
+@intrinsic
+def _rotate(typing_context: Any, values: Any, out: Any) -> Any:
+    def generate(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
+        at_values, at_out = _emit_pointers(context, builder, signature, arguments)
+        block = _emit_selection(builder, builder.load(at_values, align=4), _COLUMNS)
+        builder.store(_emit_hadamard(builder, block), at_out, align=4)
+        return context.get_dummy_value()
+
+    return types.void(values, out), generate
+
+
+def _make_level_reader(bits: int, code: int) -> Any:
+    """Return an intrinsic that writes what ``RotatedRows._read_levels`` does, for such a row."""
+
+    def read(typing_context: Any, row: Any, levels: Any) -> Any:
+        def generate(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
+            at_row, at_levels = _emit_pointers(context, builder, signature, arguments)
+            kind = ir.VectorType(ir.IntType(32), BLOCK * bits // 32)
+            words = builder.load(builder.bitcast(at_row, kind.as_pointer()), align=1)
+            words = _emit_selection(builder, words, [i * bits // 32 for i in range(BLOCK)])
+
+            def choose(bit: int, if_set: Any, if_clear: Any) -> Any:
+                masks = _BLOCK_INTEGERS([1 << (i * bits + bit) % 32 for i in range(BLOCK)])
+                is_set = builder.icmp_unsigned("==", builder.and_(words, masks), masks)
+                return builder.select(is_set, if_set, if_clear)
+
+            def fill(number: float) -> Any:
+                return _BLOCK_FLOATS([float(number)] * BLOCK)
+
+            block = choose(0, fill(1), fill(-1))
+            if code == SPIKY:
+                block = choose(1, block, choose(0, fill(SMALL), fill(0)))
+            else:
+                if bits == 2 and code == DENSE:
+                    block = choose(1, builder.fmul(block, fill(3)), block)
+                block = _emit_selection(builder, _emit_hadamard(builder, block), _COLUMNS)
+                block = builder.fadd(block, fill(OFFSET))
+                if code == MASKED:
+                    block = choose(1, block, builder.fmul(block, fill(0)))
+            builder.store(block, at_levels, align=4)
+            return context.get_dummy_value()
+
+        return types.void(row, levels), generate
+
+    return intrinsic(read)
+
+
+_read_signs, _read_dense = _make_level_reader(1, DENSE), _make_level_reader(2, DENSE)
+_read_masked, _read_spiky = _make_level_reader(2, MASKED), _make_level_reader(2, SPIKY)
+
+
+@intrinsic
+def _add_block(typing_context: Any, values: Any) -> Any:
+    def generate(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
+        (at_values,) = _emit_pointers(context, builder, signature, arguments)
+        return _emit_sum(builder, builder.load(at_values, align=4))
+
+    return float32(values), generate
+
+
+@inlined
+def _check_rotated_rows(rows: NDArray, size: int, entries: NDArray) -> None:
+    if rows.shape[1] != BLOCK // 4 + 2 and rows.shape[1] != BLOCK // 8 + 2:
+        raise ValueError(WRONG_SIZES)
+    if len(rows) != -(-size // BLOCK) or (len(entries) and len(entries) != BLOCK * len(rows)):
+        raise ValueError(WRONG_SIZES)
+
+
+def encode_rotated_rows(
+    x: NDArray,
+    factor: float,
+    flips: NDArray,
+    entries: NDArray,
+    drowned_share: float,
+    is_update: bool,
+    rows: NDArray,
+) -> None:
+    """Encode ``factor * x`` as ``RotatedRows`` does. ``entries`` are the scales', or empty."""
+    _check_rotated_rows(rows, len(x), entries)
+    if len(flips) != BLOCK:
+        raise ValueError(WRONG_SIZES)
+    size = rows.shape[1] - 2
+    values, squares = np.empty(BLOCK, np.float32), np.empty(BLOCK, np.float32)
+    rotated, fields = np.empty(BLOCK, np.float32), np.empty(BLOCK, np.uint8)
+    quartets, octets = fields.view(np.uint32), fields.view(np.uint64)
+    for b in range(len(rows)):
+        _prefetch(x, b * BLOCK)
+        given, boosts = x[b * BLOCK : (b + 1) * BLOCK], entries[b * BLOCK : (b + 1) * BLOCK]
+        for i in range(len(given)):
+            values[i] = given[i] * factor * flips[i]
+        for i in range(len(given), BLOCK):
+            values[i] = 0
+        for i in range(len(boosts)):
+            values[i] /= _from_bits(127 * 8 - boosts[i] << EXPONENT - 3)
+        largest = _from_bits(max(_find_largest(values), _to_bits(MIN_SCALE)))
+        for i in range(len(values)):
+            values[i] /= largest
+            squares[i] = values[i] * values[i]
+        energy = _add_block(squares)
+        code, least = DENSE, float32(0)
+        if size == BLOCK // 4:
+            count, clear_count, drowned = int32(0), int32(0), energy * drowned_share
+            for i in range(len(values)):
+                count = int32(count + (values[i] != 0))
+                clear_count = int32(clear_count + (squares[i] > drowned))
+            if 7 * count - 16 > 8 * clear_count:
+                code, least = SPIKY if is_update else MASKED, energy * float32(DROPPED)
+            elif count < BLOCK:
+                code = MASKED
+
+        if code == SPIKY:
+            for i in range(len(values)):
+                is_kept = squares[i] > float32(SPIKE)
+                fields[i] = 2 + (values[i] > 0) if is_kept else int64(values[i] != 0)
+                squares[i] *= float32(is_kept)
+                rotated[i] = np.sqrt(squares[i])
+            energy = _add_block(squares)
+        elif code == MASKED:
+            _rotate(values, rotated)
+            for i in range(len(values)):
+                fields[i] = (rotated[i] >= float32(-TIE)) + 2 * (
+                    (values[i] != 0) & (squares[i] >= least)
+                )
+                rotated[i] = abs(rotated[i])
+        else:
+            _rotate(values, rotated)
+            limit = (
+                np.sqrt(energy * float32(OUTER_LEVEL)) if size == BLOCK // 4 else float32(np.inf)
+            )
+            for i in range(len(values)):
+                is_outer = abs(rotated[i]) > limit
+                fields[i] = (rotated[i] >= float32(-TIE)) + 2 * is_outer
+                rotated[i] = abs(rotated[i]) * (float32(3) if is_outer else float32(1))
+
+        out = rows[b, :size]
+        if size == BLOCK // 4:  # a product has the fields of several bytes in its top byte
+            for i in range(len(out)):
+                out[i] = uint32(quartets[i] * uint32(0x01041040)) >> 24
+        else:
+            for i in range(len(out)):
+                out[i] = octets[i] * np.uint64(0x0102040810204080) >> np.uint64(56)
+        scale = energy / max(_add_block(rotated), float32(1)) * largest
+        bits = 0 if scale < float32(MIN_SCALE) else min(_to_bits(scale) & MAGNITUDE, INFINITY)
+        trailer = (bits + 2**16 >> 17 << 2) + code
+        rows[b, size], rows[b, size + 1] = trailer & 255, trailer >> 8
+
+
+@inlined
+def _read_levels(row: NDArray, levels: NDArray) -> int:
+    """Write the ``levels`` of ``RotatedRows._read_levels``, and return the row's last two bytes."""
+    size = len(row) - 2
+    trailer = int64(row[size]) | int64(row[size + 1]) << 8
+    if size == BLOCK // 8:
+        _read_signs(row, levels)
+    elif trailer & 3 == DENSE:
+        _read_dense(row, levels)
+    elif trailer & 3 == MASKED:
+        _read_masked(row, levels)
+    else:
+        _read_spiky(row, levels)
+    return trailer
+
+
+def decode_rotated_rows(
+    rows: NDArray, flips: NDArray, entries: NDArray, out: NDArray, adds: bool
+) -> None:
+    """Write or add the values of ``RotatedRows`` to ``out``, without their padding."""
+    _check_rotated_rows(rows, len(out), entries)
+    if len(flips) != BLOCK:
+        raise ValueError(WRONG_SIZES)
+    levels = np.empty(BLOCK, np.float32)
+    for b in range(len(rows)):
+        _prefetch(out, b * BLOCK)
+        scale = _from_bits((_read_levels(rows[b], levels) & 0xFFFC) << 15)
+        values, boosts = out[b * BLOCK : (b + 1) * BLOCK], entries[b * BLOCK : (b + 1) * BLOCK]
+        for i in range(len(boosts)):
+            levels[i] *= _from_bits(127 * 8 - boosts[i] << EXPONENT - 3)
+        if adds:
+            for i in range(len(values)):
+                values[i] += levels[i] * flips[i] * scale
+        else:
+            for i in range(len(values)):
+                values[i] = levels[i] * flips[i] * scale
+
+
+def advance_sizes(rows: NDArray, gain: int, usual_eighths: int, entries: NDArray) -> None:
+    """Update the ``entries`` in place, as ``RotatedRows._update_scales`` does."""
+    _check_rotated_rows(rows, len(entries), entries)
+    levels, squares = np.empty(BLOCK, np.float32), np.empty(BLOCK, np.int32)
+    boosts, step, usual = np.empty(BLOCK, np.int32), int32(gain), int32(usual_eighths)
+    for b in range(len(rows)):
+        trailer = _read_levels(rows[b], levels)
+        if not 0 < (trailer & 0xFFFC) >> 8 < 255:
+            continue
+        own, count, total = entries[b * BLOCK : (b + 1) * BLOCK], int32(0), int32(0)
+        for i in range(len(own)):
+            level = np.rint(levels[i])
+            squares[i] = int32(level * level)
+            count, total = int32(count + (levels[i] != 0)), int32(total + squares[i])
+        inverse, is_spiky = int32((count << 20) // max(total, 1)), trailer & 3 == SPIKY
+        lowest = int32(MAX_CHANGE) if is_spiky else step
+        for i in range(len(own)):
+            ratio = int32(squares[i] * inverse + 2**19) >> 20
+            change = max(int32(step * (1 - ratio)), int32(-MAX_CHANGE))
+            boosts[i] = own[i] + (int32((1 - squares[i]) * MAX_CHANGE) if is_spiky else change)
+            lowest = min(lowest, boosts[i] if levels[i] != 0 else int32(MAX_CHANGE))
+        for i in range(len(own)):
+            top = int32(MAX_EIGHTHS if is_spiky | (own[i] > usual) else usual)
+            boost = min(max(int32(boosts[i] - lowest), int32(0)), top)
+            own[i] = uint8(boost) if levels[i] != 0 else own[i]
+
+
 # -- A gossip method's arithmetic ----------------------------------------------------------------
 
 
@@ -562,6 +788,9 @@ SIGNATURES: dict[object, list[tuple[Any, ...]]] = {
         (_FLOATS, float32, _FLOATS, _OUT, uint8[:, ::1], boolean, _BYTES, _ROWS, *[boolean] * 3)
     ],
     decode_rows: [(_ROWS, boolean, _BYTES, boolean, _OUT, boolean)],
+    encode_rotated_rows: [(_FLOATS, float32, _FLOATS, _BYTES, float32, boolean, uint8[:, ::1])],
+    decode_rotated_rows: [(_ROWS, _FLOATS, _BYTES, _OUT, boolean)],
+    advance_sizes: [(_ROWS, int64, int64, uint8[::1])],
     run_program: [
         (_given(int64, 2), types.UniTuple(_OUT, MAX_VECTORS), int64, _given(float64), int64)
     ],

@@ -13,6 +13,8 @@ decode the same bytes, so their results are bitwise identical. Four rules are ad
   with a smaller scale, to which they would not fit.
 - If the mean may be clipped, a block drops its errors when they exceed all its new values. They are
   left over from a spike, which clipping has scaled down, and would repeat it at their full size.
+
+With ``rotated_rows``, e and f are always zero, and only the first rule is needed.
 """
 
 import copy
@@ -31,6 +33,7 @@ from offbeat.algorithms.compression.arrays import DEVICE_CHUNK, allocate_like, c
 from offbeat.algorithms.compression.compiled import (
     BLOCK,
     NO_BYTES,
+    Family,
     Kernels,
     find_kernels,
     load_kernels,
@@ -38,14 +41,16 @@ from offbeat.algorithms.compression.compiled import (
 from offbeat.algorithms.compression.contract import Compressor, is_identity
 from offbeat.algorithms.compression.entry_scales import (
     EntryScales,
+    ScaledFormat,
     ScaledRows,
     drop_stale_errors,
     has_stale_errors,
     is_update,
-    parse_scales,
 )
 from offbeat.algorithms.compression.halves import BF16
 from offbeat.algorithms.compression.integers import Integers
+from offbeat.algorithms.compression.rotated import RotatedPairs, RotatedSign
+from offbeat.algorithms.compression.rotated_rows import RotatedRows
 from offbeat.algorithms.compression.row_formats import (
     BFloat16Rows,
     IntegerRows,
@@ -68,20 +73,28 @@ __all__: list[str] = []
 
 HOST_PIECE = 2**17  # entries at a time: more leave the cache, and fewer need too many calls
 MIN_LOOPED_ENTRIES = 2**13  # a shorter part is decoded for all nodes in one call
+ROTATED_BITS: dict[type, int] = {RotatedSign: 1, RotatedPairs: 2}
 
 # Returns the values of a slice of blocks, given two scratch arrays. It may return the first.
 ReadPiece = Callable[[slice, Any, Any], Any]
 
 
+def is_rotated(compressor: Compressor | None) -> bool:
+    """Return whether its parts are ``RotatedRows``, which suit only a mean of gradients."""
+    return type(compressor) in ROTATED_BITS
+
+
 def can_partition(compressor: Compressor) -> bool:
     """Return whether an all-reduce can add the values of ``compressor`` by parts."""
-    return is_identity(compressor) or type(compressor) in (BF16, Integers)
+    return is_identity(compressor) or is_rotated(compressor) or type(compressor) in (BF16, Integers)
 
 
 def _choose_format(
     compressor: Compressor | None, dtype: np.dtype, longest: int, scales_entries: bool
 ) -> RowFormat:
     assert compressor is None or can_partition(compressor)
+    if is_rotated(compressor):
+        return RotatedRows(dtype, ROTATED_BITS[type(compressor)], scales_entries)
     if isinstance(compressor, Integers):
         block = min(compressor.block, max(4, longest + -longest % 4))
         return (ScaledRows if scales_entries else IntegerRows)(dtype, compressor.bits, block)
@@ -133,6 +146,7 @@ class Partition:
         longest: The longest tensor of the model, if the vector is only one of its buckets.
         scales_entries: Whether entries that the earlier means have rounded to zero get finer steps;
             see ``entry_scales``. It changes the meaning of the bytes, so all nodes must agree.
+            Rotated rows always have scales, and with this a wider range of them.
         may_be_clipped: Whether the mean is a gradient that may be clipped before it is applied.
 
     Attributes:
@@ -154,7 +168,7 @@ class Partition:
         longest = longest or max(sizes, default=0)
         self._arguments = compressor, sizes, dtype, n, longest
         self.format = _choose_format(compressor, dtype, longest, scales_entries)
-        self.scales_entries = isinstance(self.format, ScaledRows)
+        self.scales_entries = isinstance(self.format, ScaledFormat)
         self.may_be_clipped = may_be_clipped
         self.n = n
         self.sizes = sizes
@@ -242,6 +256,7 @@ class PartReducer(Stateful):
     def __init__(self, partition: Partition, node: int | None) -> None:
         self.partition = partition
         self._format = partition.format
+        self._formats = {"sender": self._format, "owner": self._format.for_means()}  # by writer
         self._place = [partition.n, -1 if node is None else node, partition.nbytes]
         self._errors: dict[str, Any] = {}  # "sender" and "owner", from their first use on
         self._shared: set[str] = set()  # those of them that a copy has too
@@ -253,16 +268,22 @@ class PartReducer(Stateful):
         part = slice(0, partition.nbytes) if node is None else partition.parts[node]
         row_bytes = self._format.nbytes
         self._own_blocks = slice(part.start // row_bytes, part.stop // row_bytes)
-        self._has_kernels = isinstance(self._format, IntegerRows) and self._format.block == BLOCK
+        self._family: Family | None = None  # of the compiled loops
+        if isinstance(self._format, RotatedRows):
+            self._family = "rotated_rows"
+            self._format.load_update(partition.d)
+        elif isinstance(self._format, IntegerRows) and self._format.block == BLOCK:
+            self._family = "rows"
         self._load_kernels(partition.d)  # before the first step
 
     def _load_kernels(self, entries: int) -> Kernels | None:
-        return load_kernels("rows", entries, self._format.dtype) if self._has_kernels else None
+        return load_kernels(self._family, entries, self._format.dtype) if self._family else None
 
     def _find_kernels(self, vector: Array) -> Kernels | None:
         """Return the compiled loops, if they suit the format and this vector."""
-        is_possible = self._has_kernels and self._format.dtype == np.float32
-        return find_kernels("rows", vector) if is_possible else None
+        if self._family is None or self._format.dtype != np.float32:
+            return None
+        return find_kernels(self._family, vector)
 
     def copy(self) -> "PartReducer":
         """Return a reducer with this state. Nothing that either does changes the other."""
@@ -296,11 +317,11 @@ class PartReducer(Stateful):
 
     def load_scales(self, data: bytes) -> None:
         """Load what another node's ``dump_scales`` has returned, or raise PeerError."""
-        partition, scales = self.partition, None
+        scales = None
         if len(data):
-            if not partition.scales_entries:
+            if not isinstance(self._format, ScaledFormat):
                 raise PeerError("a mean that is quantised without scales was sent some")
-            scales = parse_scales(data, partition.block_count, self._format.block)
+            scales = self._format.parse_scales(data, self.partition.block_count)
         self._scales, self._own_scales = scales, None
 
     @np.errstate(all="ignore")
@@ -398,7 +419,7 @@ class PartReducer(Stateful):
         scales = self._place_scales(rows)
         if kernels := self._find_kernels(out):
             for run, blocks in self.partition.list_runs():
-                self._decode_compiled(kernels, rows, scales, blocks, out[run], adds=False)
+                self._decode_compiled(kernels, rows, "owner", scales, blocks, out[run], adds=False)
         else:
             self._decode_pieces(rows, scales, out)
         self.advance_scales(rows)
@@ -406,7 +427,7 @@ class PartReducer(Stateful):
 
     def advance_scales(self, gathered: Array) -> None:
         """Update the scales as decoding these bytes does, if the partition has any."""
-        if isinstance(self._format, ScaledRows):
+        if isinstance(self._format, ScaledFormat):
             rows = gathered.reshape(-1, self._format.nbytes)
             pieces = self._list_pieces(rows, len(rows))
             self._scales = self._format.advance_scales(self._place_scales(rows), rows, pieces)
@@ -415,15 +436,19 @@ class PartReducer(Stateful):
         self,
         kernels: Kernels,
         rows: Any,
+        role: str,
         scales: EntryScales | None,
         blocks: slice,
         out: NDArray,
         adds: bool,
     ) -> None:
-        """Write or add the values of some ``blocks`` of the ``rows`` to ``out``."""
+        """Write or add the values of some ``blocks`` of the ``rows`` of ``role`` to ``out``."""
         is_scaled = self.partition.scales_entries
         data, entries = np.ascontiguousarray(rows[blocks]), _flatten_entries(scales, blocks)
-        kernels.decode(data, is_scaled, entries, is_scaled and is_update(scales), out, adds)
+        if isinstance(form := self._formats[role], RotatedRows):
+            kernels.decode(data, form.get_flips(scales), entries, out, adds)
+        else:
+            kernels.decode(data, is_scaled, entries, is_scaled and is_update(scales), out, adds)
 
     def _decode_pieces(self, rows: Any, scales: EntryScales | None, out: Any) -> None:
         scratch = self._allocate_piece(rows, len(rows))
@@ -435,7 +460,7 @@ class PartReducer(Stateful):
             entries, place = segments[0]
             if can_write and place.stop == len(blocks) * self._format.block:
                 blocks, segments = out[entries].reshape(blocks.shape), []
-            self._format.decode(rows[piece], blocks, _select_piece(scales, piece))
+            self._formats["owner"].decode(rows[piece], blocks, _select_piece(scales, piece))
             for entries, place in segments:
                 out[entries] = blocks.reshape(-1)[place]
 
@@ -515,7 +540,7 @@ class PartReducer(Stateful):
         for piece in self._list_pieces(NO_BYTES, count):
             total = scratch[: piece.stop - piece.start].reshape(-1)
             for index, rows in enumerate(by_node):
-                self._decode_compiled(kernels, rows, scales, piece, total, adds=index > 0)
+                self._decode_compiled(kernels, rows, "sender", scales, piece, total, adds=index > 0)
             yield total, piece
 
     def _encode_compiled(
@@ -538,8 +563,17 @@ class PartReducer(Stateful):
     ) -> PartialEncoding:
         """Return an encoding whose ``add`` takes the values of some blocks, and those blocks."""
         rows = np.empty((count, self._format.nbytes), np.uint8)
-        old, new = self._open_error(role, rows, count)
         scales = self._find_scales(role, rows, count)
+        if isinstance(form := self._formats[role], RotatedRows):
+            flips, drowned = form.get_flips(scales), form.get_drowned_share(scales)
+            can_be_spiky = form.can_be_spiky(scales)
+
+            def rotate(values: NDArray, blocks: slice) -> None:
+                entries = _flatten_entries(scales, blocks)
+                kernels.encode(values, factor, flips, entries, drowned, can_be_spiky, rows[blocks])
+
+            return PartialEncoding(rotate, lambda: self._finish_rows(role, None, rows))
+        old, new = self._open_error(role, rows, count)
         is_scaled = self.partition.scales_entries
         marks_zeros = is_scaled and is_update(scales)
         rules = marks_zeros, has_stale_errors(scales), self.partition.may_be_clipped
@@ -552,11 +586,7 @@ class PartReducer(Stateful):
             scaling = is_scaled, _flatten_entries(scales, blocks), np.ascontiguousarray(active)
             kernels.encode(values, factor, *errors, rows[blocks], *scaling, *rules)
 
-        def finish() -> NDArray:
-            self._keep_error(role, new, rows)
-            return rows.reshape(-1)
-
-        return PartialEncoding(add, finish)
+        return PartialEncoding(add, lambda: self._finish_rows(role, new, rows))
 
     def _encode_blocks(self, blocks: Array, role: str, received: Any = None) -> Array:
         if self._format.is_exact:
@@ -579,8 +609,20 @@ class PartReducer(Stateful):
         rows = allocate_like(like, (count, self._format.nbytes), np.uint8)
         if not count:
             return rows.reshape(-1)
-        old, new = self._open_error(role, like, count)
         scales = self._find_scales(role, like, count)
+        if not self._format.feeds_back_errors:
+            scratches = [self._allocate_piece(like, count) for _ in range(2)]
+            for piece in self._list_pieces(like, count):
+                first, second = [scratch[: piece.stop - piece.start] for scratch in scratches]
+                values, piece_scales = (
+                    read_piece(piece, first, second),
+                    _select_piece(scales, piece),
+                )
+                self._formats[role].write_rows(
+                    values, rows[piece], first, second, piece_scales, None
+                )
+            return self._finish_rows(role, None, rows)
+        old, new = self._open_error(role, like, count)
         scratches = [self._allocate_piece(like, count) for _ in range(3)]
         for piece in self._list_pieces(like, count):
             rounded, spare, masked = [scratch[: piece.stop - piece.start] for scratch in scratches]
@@ -601,16 +643,17 @@ class PartReducer(Stateful):
                 is_active = self._format.find_active(received, piece) if has_nodes else is_sent
             self._format.write_rows(sent, rows[piece], rounded, spare, piece_scales, is_active)
             owed -= rounded
-        self._keep_error(role, new, rows)
-        return rows.reshape(-1)
+        return self._finish_rows(role, new, rows)
 
-    def _keep_error(self, role: str, error: Any, rows: Any) -> None:
-        """Store the ``error`` that the encoding of ``rows`` has left."""
-        self._errors[role] = error
+    def _finish_rows(self, role: str, error: Any, rows: Any) -> Any:
+        """Store the ``error`` that the encoding of ``rows`` has left, and return their bytes."""
+        if error is not None:
+            self._errors[role] = error
         self._shared.discard(role)
         self._overflows.pop(role, None)
         if role == "owner" and not is_tensor(rows):
             self._follow_own_scales(rows)
+        return rows.reshape(-1)
 
     def _place_scales(self, like: Array) -> EntryScales | None:
         """Move the scales beside ``like``, which is needed only after they were loaded."""
@@ -634,7 +677,7 @@ class PartReducer(Stateful):
     def _follow_own_scales(self, rows: NDArray) -> None:
         """Derive the next scales of its part from its mean, to spare a copy from the device."""
         is_needed = self._scales is None or is_tensor(self._scales.entries)
-        if is_needed and isinstance(self._format, ScaledRows):
+        if is_needed and isinstance(self._format, ScaledFormat):
             pieces = self._list_pieces(rows, len(rows))
             self._own_scales = self._format.advance_scales(self._find_own_scales(), rows, pieces)
 

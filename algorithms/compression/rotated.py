@@ -62,7 +62,7 @@ from offbeat.core.tensors import (
 if TYPE_CHECKING:
     import torch
 
-__all__ = ["rotated1"]
+__all__ = ["rotated1", "rotated2"]
 
 SEED_BYTES = 4
 BLOCK_BYTES = BLOCK // 8
@@ -104,7 +104,7 @@ def _load_constants(device: "torch.device", dtype: np.dtype) -> DeviceConstants:
     numbers = torch.arange(256, dtype=torch.int32, device=device)
     bit_values = numbers.new_ones(8) << numbers[:8]
     byte_signs = cast((numbers[:, None] & bit_values) != 0, dtype) * 2 - 1
-    hadamard = _apply_hadamard(byte_signs.new_ones(BLOCK).diag())
+    hadamard = apply_hadamard(byte_signs.new_ones(BLOCK).diag())
     return DeviceConstants(hadamard, cast(bit_values, np.uint8), byte_signs)
 
 
@@ -127,13 +127,13 @@ def _unpack_signs(bits: Any, dtype: np.dtype) -> Any:
     return signs.reshape(-1, BLOCK)
 
 
-def _make_flips(seeds: Sequence[bytes], dtype: np.dtype) -> NDArray:
+def make_flips(seeds: Sequence[bytes], dtype: np.dtype) -> NDArray:
     """Return the diagonal of D for each seed, ``[n, 128]``."""
     digests = b"".join(blake2b(seed, digest_size=BLOCK_BYTES).digest() for seed in seeds)
     return _unpack_signs(np.frombuffer(digests, np.uint8), dtype)
 
 
-def _apply_hadamard(blocks: Any) -> Any:
+def apply_hadamard(blocks: Any) -> Any:
     """Return H times each of m contiguous ``blocks`` as columns ``[128, m]``, and overwrite them.
 
     Unlike a matrix product, it adds in the same order on every device. Each pass combines
@@ -150,7 +150,7 @@ def _apply_hadamard(blocks: Any) -> Any:
 
 @cache
 def _make_host_hadamard(dtype: np.dtype) -> NDArray:
-    return _apply_hadamard(np.eye(BLOCK, dtype=dtype))
+    return apply_hadamard(np.eye(BLOCK, dtype=dtype))
 
 
 def _get_hadamard(like: Array, dtype: np.dtype) -> Array:
@@ -174,7 +174,7 @@ class RotatedSigns(Coded):
         """Write the values to ``out [n, d]`` or add ``scale`` times them, if a loop suits that."""
         if (decode := find_decoder("rotated", out, self.scales, scale)) is None:
             return False
-        for row, flips in enumerate(_make_flips(self.seeds, self.dtype)):
+        for row, flips in enumerate(make_flips(self.seeds, self.dtype)):
             bits = self.bits[row].reshape(-1)
             decode(bits, self.scales[row], flips, out[row], scale or 0.0, scale is not None)
         return True
@@ -183,7 +183,7 @@ class RotatedSigns(Coded):
         """Yield the place and the values of one piece after another, where ``like [n, d]`` is."""
         lib, hadamard = get_namespace(like), _get_hadamard(like, self.dtype)
         bits, scales = move_like(like, self.bits), move_like(like, self.scales)
-        flips = move_like(like, _make_flips(self.seeds, self.dtype))
+        flips = move_like(like, make_flips(self.seeds, self.dtype))
         for rows, entries, blocks in _iter_pieces(like):
             values = _unpack_signs(bits[rows, blocks], self.dtype)
             # With ``out``, autocast leaves the type of the result alone.
@@ -250,7 +250,7 @@ def _encode_arrays(x: Any, h: Any, factors: NDArray) -> tuple[NDArray, NDArray]:
             values[:, length:] = 0
         values = values.reshape(*shape, BLOCK)
         values *= factors[rows, None]
-        values = _apply_hadamard(values)
+        values = apply_hadamard(values)
         bits[rows, blocks] = _pack_signs(values.T).reshape(*shape, BLOCK_BYTES)
         lib.abs(values, out=values)
         values *= 1 / BLOCK  # before the sum, which could overflow
@@ -315,7 +315,7 @@ class RotatedSign(Compressor):
         """Compress ``x [n, d]`` or ``x - h``, with a generator for each row."""
         numbers = [int(generator.random() * 256**SEED_BYTES) for generator in generators]
         seeds = [number.to_bytes(SEED_BYTES, "little") for number in numbers]
-        bits, scales = _encode_rows(x, h, _make_flips(seeds, dtype_of(x)) / BLOCK)
+        bits, scales = _encode_rows(x, h, make_flips(seeds, dtype_of(x)) / BLOCK)
         if not is_finite(scales):
             raise NotFinite
         message = RotatedSigns(x.shape[1], seeds, bits, scales)
@@ -326,5 +326,23 @@ class RotatedSign(Compressor):
 
 @COMPRESSORS.register("rotated1")
 def rotated1() -> RotatedSign:
-    """Send each block's signs after a random rotation: 26 times fewer bytes, for gossip."""
+    """Send each block's signs after a random rotation: 26 times fewer bytes than float32."""
     return RotatedSign()
+
+
+class RotatedPairs(Compressor):
+    """Stands for the two bits of ``rotated_rows``. It has no message, since they share a state."""
+
+    capabilities = PURE
+
+    def _compress(self, x: Array, rng: np.random.Generator) -> Message:
+        raise ConfigError(
+            'compressor: rotated2 works only in "allreduce" and "async-allreduce". Use "int4" or '
+            '"rotated1" here.'
+        )
+
+
+@COMPRESSORS.register("rotated2")
+def rotated2() -> RotatedPairs:
+    """Send two bits per entry after a random rotation: 15 times fewer bytes, for an all-reduce."""
+    return RotatedPairs()

@@ -54,10 +54,15 @@ class RowFormat:
 
     block = 1
     is_exact = True
+    feeds_back_errors = True  # whether what rounding has lost is added to the next values
 
     def __init__(self, dtype: np.dtype) -> None:
         self.dtype = dtype
         self.nbytes = dtype.itemsize
+
+    def for_means(self) -> "RowFormat":
+        """Return the format in which the owner of a part sends its mean. Its rows are as long."""
+        return self
 
     def encode(self, blocks: Any, rows: Any) -> None:
         """Write ``blocks [m, block]`` to ``rows [m, nbytes]``, and round them alike in place."""
@@ -70,7 +75,7 @@ class RowFormat:
     ) -> None:
         """Write ``blocks [m, block]`` to ``rows [m, nbytes]``, and their values to ``rounded``.
 
-        ``scratch`` is like ``blocks``. The last two arguments are None, except for ``ScaledRows``.
+        ``scratch`` is like ``blocks``. Only a ``ScaledFormat`` is given the last two arguments.
         """
         view_as(rows, self.dtype)[...] = rounded[...] = blocks
 

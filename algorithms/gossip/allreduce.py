@@ -6,7 +6,7 @@ All workers hold the same model, as under torch's DistributedDataParallel. A run
 applied to the mean gradient, so Adam gives the iterates of Adam on the whole batch. If the work is
 local steps, g is the mean pseudo-gradient and this is local SGD or DiLoCo without a server.
 
-With a compressor, g is the mean of ``compression.partition``, whose errors are fed back.
+With a compressor, g is the mean of ``compression.partition``.
 """
 
 from collections.abc import Sequence
@@ -77,14 +77,17 @@ class AllReduceSGD(Gossip):
         if not can_partition(self.compressor):
             raise ConfigError(
                 f"compressor: an all-reduce cannot add gradients of {self.compressor}. Use "
-                '"int8", "int4" or "bf16"; or a method that takes any compressor, such as '
-                '"async-diloco" or "choco".'
+                '"int8", "int4", "rotated2" or "bf16"; or a method that takes any compressor, such '
+                'as "async-diloco" or "choco".'
             )
         if self.allreduce_scheme != "ring":
             raise ConfigError(
                 f"scheme: with {self.compressor}, each node sends directly to all others, so "
                 f'"{self.allreduce_scheme}" does not apply. Leave scheme out.'
             )
+
+    def validate_compressor(self, d: int) -> None:
+        """Accept it: it sends no single messages, and ``_check_compressor`` has seen the rest."""
 
     @property
     def adds_by_parts(self) -> bool:
@@ -173,7 +176,8 @@ def allreduce(
         scheme: How the mean is computed. "ring" needs the least bandwidth per worker, "tree" has
             few steps for any number of workers, and "halving" has both for 2^k workers.
         compressor: "bf16", "int8" or "int4", with error feedback. They send 2, 3.9 or 7.7 times
-            fewer bytes than float32, at any number of workers.
+            fewer bytes than float32, at any number of workers. "rotated2" and "rotated1" send 15
+            and 28 times fewer, with unbiased noise in place of error feedback.
         hook: "bf16" or "powersgd": PyTorch's communication hook, as in ``ddp(hook=bf16)``. It is
             only for a script on an emulated fleet.
         rank: PowerSGD's ``matrix_approximation_rank``; 4 by default.

@@ -83,7 +83,7 @@ def async_allreduce(
         weights: "samples" counts every sample equally, which suits shuffled data. "equal" gives
             all workers the same influence, for workers with different data.
         max_delay: A gradient whose model is more steps old than this is dropped and counted.
-        compressor: "bf16", "int8" or "int4", with error feedback.
+        compressor: "bf16", "int8" or "int4", with error feedback; or "rotated2" or "rotated1".
         overlap: Compute the next gradient during the transfer, at an extrapolated model. It can
             diverge at a learning rate that DistributedDataParallel survives.
         max_grad_norm: Clip the mean gradient to this norm, as ``clip_grad_norm_`` does.

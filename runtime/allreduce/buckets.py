@@ -87,6 +87,10 @@ class Layout(NamedTuple):
     @property
     def is_scaled(self) -> bool:
         """Whether the rounds may use per-entry scales, which all nodes must share."""
+        from offbeat.algorithms.compression.partition import is_rotated
+
+        if is_rotated(self.compressor):
+            return True
         return self.scales_entries and not (self.compressor is None or is_identity(self.compressor))
 
     def list_buckets(self, itemsize: int) -> list[Bucket]:

@@ -11,6 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.base import get_method_name
+from offbeat.algorithms.compression.partition import Partition, PartReducer, is_rotated
 from offbeat.algorithms.gossip import Gossip
 from offbeat.core.errors import ComputeError, Diverged
 from offbeat.core.randomness import rng
@@ -149,6 +150,11 @@ def measure_compression(experiment: Experiment) -> tuple[float, float]:
     compressor = owner.compressor.for_shapes(shapes)
     dtype = experiment.task.initial(experiment.seed).dtype
     x = rng(0, "calibrate").standard_normal((1, length)).astype(dtype)
+    if getattr(method, "adds_by_parts", False) and is_rotated(compressor):  # it sends no message
+        reducer = PartReducer(Partition(compressor, [length], x.dtype, 1), 0)
+        data = reducer.encode(x[0])
+        encode_s = _time_fastest(lambda: reducer.encode(x[0]))
+        return encode_s * size / length, _time_fastest(lambda: reducer.decode(data)) * size / length
     compress = partial(compressor.compress, x, rng(0, "calibrate", 1))
     messages = [compress() for _ in range(REPEATS)]
     encode_s = _time_fastest(lambda: compress().encode())

@@ -137,11 +137,11 @@ def _check_windows(name: str, plan: "Windows") -> None:
 
 def make_carrier(method: Algorithm) -> Gossip:
     """Return the all-reduce whose kind of loop, messages and checkpoints a server method has."""
-    from offbeat.algorithms.compression.partition import can_partition
+    from offbeat.algorithms.compression.partition import can_partition, is_rotated
 
     name = get_method_name(method)
     compressor = getattr(method, "update_compressor", None) or "identity"
-    if not can_partition(made(compressor)):
+    if not can_partition(made(compressor)) or is_rotated(made(compressor)):
         raise ConfigError(
             f'compressor: in a script, {name} cannot use "{compressor}". Use "int8", "int4" or '
             '"bf16".'

@@ -54,7 +54,7 @@ ROUND_BUCKET_BYTES, MAX_ROUND_BUCKETS = 2**23, 16  # those of the round thread
 GLOO_PIECE_BYTES = 2**20
 PINNED = 0.1  # the time of a copy through pinned memory, as a share of that of ``gpu_copy``
 MAX_SENDERS = 64  # whose routes stand for those of a larger fleet
-QUANTISERS = "int8", "int4", "int1", "rotated1"
+QUANTISERS = "int8", "int4", "int1", "rotated1", "rotated2"
 NEGLIGIBLE_SHARE = 0.005  # of a gradient's time; without costs, the simulator has faster paths
 
 # How often a whole model passes at each of the ``Rates``. "own" is where the model is. "compress"

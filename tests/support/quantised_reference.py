@@ -6,6 +6,7 @@ import numpy as np
 import torch
 from gossip_ranks import N, flatten, make_problem
 from outer_reference import LOCAL_STEPS, LR, PAIRS, SETTINGS, make_task
+from plain_two_bits import PlainRotatedMean
 from torch import nn
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
@@ -75,13 +76,15 @@ def run_round(nodes, values, factor=1.0, device=None):
     return outs
 
 
-def train_allreduce(compressor, steps, may_be_clipped=False, is_sgd=False):
+def train_allreduce(compressor, steps, may_be_clipped=False, is_sgd=False, is_adaptive=False):
     model, inputs, targets = make_problem()
     parameters = list(model.parameters())
     optimizer = (
         torch.optim.SGD(parameters, LR, 0.9) if is_sgd else torch.optim.AdamW(parameters, LR)
     )
     average = PlainMean(compressor, [p.numel() for p in parameters], may_be_clipped)
+    if "rotated" in compressor:
+        average = PlainRotatedMean(compressor, average.sizes, is_adaptive)
     for _ in range(steps):
         losses = [nn.functional.mse_loss(model(inputs[i]), targets[i]) for i in range(N)]
         mean = average([parameters_to_vector(torch.autograd.grad(f, parameters)) for f in losses])
@@ -132,6 +135,7 @@ CASES = {
     f"async-diloco(compressor=int4, step_counts={PAIRS})": lambda: train_diloco(
         "int4", ROUNDS, PAIRS
     ),
+    "allreduce(compressor=rotated2)": lambda: train_allreduce("rotated2", ROUNDS, is_adaptive=True),
 }
 
 

@@ -24,6 +24,7 @@ class Rates:
         zeromq: The same for ZeroMQ with keys.
         host_pass: Reading a vector on the host, and writing another.
         host_quantise: A rank's work in an int4 or int8 all-reduce, for the float32 vector's bytes.
+            A rotated one does about as much, and is charged the same.
         host_sparsify: Encoding a vector with top-k or any other compressor.
         gpu_copy: Copying between a GPU and pageable memory of the host. Assumed.
         gpu_pass: As ``host_pass``, on a GPU. Assumed.

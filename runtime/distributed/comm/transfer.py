@@ -73,8 +73,9 @@ class CollectiveTransfer:
     def divide(self, fragments: Sequence[Sequence[int]]) -> None:
         """Expect updates of these ``fragments`` in turn, each given by its tensors' sizes."""
         if self._network.partition is not None:
-            compressor, clips = self._network.method.compressor, self._network.settings.clips_mean
-            layouts = [Layout(compressor, sizes, may_be_clipped=clips) for sizes in fragments]
+            compressor, settings = self._network.method.compressor, self._network.settings
+            rules = {"scales_entries": settings.is_adaptive, "may_be_clipped": settings.clips_mean}
+            layouts = [Layout(compressor, sizes, None, **rules) for sizes in fragments]
             form = self._network.dtype, len(self._side.ranks)
             partitions = [layout.make_partition(layout.sizes, *form) for layout in layouts]
             self._by_parts = [PartitionedMean(self._side, one) for one in partitions]

@@ -187,7 +187,7 @@ def test_tensors_of_unsupported_dtypes_are_refused():
 
 
 def test_every_registered_compressor_is_in_the_table():
-    assert set(TABLE) == set(COMPRESSORS)
+    assert set(TABLE) == set(COMPRESSORS) - {"rotated2"}  # which has no message
     for name, texts in TABLE.items():
         assert all(make(text).spec.name == name for text in texts)
 

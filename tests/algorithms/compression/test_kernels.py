@@ -4,12 +4,19 @@ import os
 import subprocess
 import sys
 from collections import Counter
+from itertools import product
 
 import numba
 import numpy as np
 import pytest
 
-from offbeat.algorithms.compression import compiled, entry_scales, kernels, row_formats
+from offbeat.algorithms.compression import (
+    compiled,
+    entry_scales,
+    kernels,
+    rotated_rows,
+    row_formats,
+)
 from offbeat.algorithms.compression.absmax import Reading, Rounding
 from offbeat.algorithms.compression.contract import decode, made
 from offbeat.algorithms.compression.partition import HOST_PIECE, Partition, PartReducer
@@ -17,8 +24,8 @@ from offbeat.core.errors import ConfigError, PeerError
 from offbeat.core.fast_paths import reference_path
 
 FLOAT32 = np.dtype(np.float32)
-FAMILIES = "levels", "signs", "rotated", "rows"
-LOOPS = [f"{verb}_{one}" for verb in ("encode", "decode") for one in FAMILIES]
+FAMILIES = "levels", "signs", "rotated", "rows", "rotated_rows"
+LOOPS = [f"{verb}_{one}" for verb in ("encode", "decode") for one in FAMILIES] + ["advance_sizes"]
 NAMES = ["int4", "int8", "int1", "rotated1", "absmax(4, 1024)", "absmax(8, 6)"]
 
 
@@ -70,6 +77,8 @@ def test_the_constants_are_those_of_the_array_code():
         (row_formats, "MAGNITUDE SMALLEST_NORMAL INFINITY"),
         (entry_scales, "EXPONENT MAX_BOOST BOOST_MASK READY"),
         (compiled, "BLOCK"),
+        (rotated_rows, "DENSE MASKED SPIKY OUTER_LEVEL SPIKE OFFSET SMALL MIN_SCALE"),
+        (rotated_rows, "TIE DROPPED MAX_CHANGE MAX_EIGHTHS COLUMN_SHIFTS"),
     ):
         for name in names.split():
             assert getattr(kernels, name) == getattr(module, name)
@@ -145,7 +154,7 @@ def run_all_reduces(name, sizes, rounds, **options):
         if number % 2:  # then the new errors must not overwrite the old ones
             nodes = [node.copy() for node in nodes]
         values = np.stack([draw_awkward(rng, partition.d) for _ in nodes]).clip(-1e30, 1e30)
-        values[:, 5::17] = 0
+        values[:, 5 : 3000 if "rotated" in name else None : 17] = 0
         values[0, :300] *= 1e4 if number == 3 else 1
         if number in (6, 17):
             values[1, [9, 700, 2000, -1]] = np.nan, np.inf, -np.inf, 3.4e38
@@ -157,7 +166,7 @@ def run_all_reduces(name, sizes, rounds, **options):
         ]
         sent += [one.tobytes() for one in (*data, *means)]
         for node in nodes:
-            vectors += [node.state()["sender"], node.state()["owner"]]
+            vectors += [] if "rotated" in name else [node.state()["sender"], node.state()["owner"]]
             vectors.append(node.decode(np.concatenate(means)))
             sent.append(node.dump_scales())
     return sent, vectors
@@ -166,9 +175,13 @@ def run_all_reduces(name, sizes, rounds, **options):
 @pytest.mark.parametrize(
     ("sizes", "rounds"), [([9001, 1, 128, 0, 4099], 22), ([3 * HOST_PIECE + 1000, 77], 2)]
 )
-@pytest.mark.parametrize("may_be_clipped", [False, True])
-@pytest.mark.parametrize("scales_entries", [False, True])
-@pytest.mark.parametrize("name", ["int4", "int8"])
+@pytest.mark.parametrize(
+    ("name", "scales_entries", "may_be_clipped"),
+    [
+        *product(["int4", "int8"], [False, True], [False, True]),
+        *product(["rotated2", "rotated1"], [False, True], [True]),
+    ],
+)
 def test_all_reduces_have_the_bits_of_the_array_code(
     calls, name, scales_entries, may_be_clipped, sizes, rounds
 ):
@@ -290,6 +303,9 @@ def test_a_loop_refuses_arrays_of_other_sizes_before_it_reads_them(checked_loops
         "decode_rotated": (codes[:32], most, x[:128], x, 1.0, True),
         "encode_rows": (x, 1.0, x, x, rows, True, entries, rows, True, True, True),
         "decode_rows": (rows, True, entries, True, x, True),
+        "encode_rotated_rows": (x, 1.0, x[:128], entries, 0.1, True, np.ones((2, 34), "u1")),
+        "decode_rotated_rows": (np.ones((2, 34), "u1"), x[:128], entries, x, True),
+        "advance_sizes": (np.ones((2, 18), "u1"), 1, 16, entries),
         "run_program": (
             np.array([[code, 0, 1, 23] for code in range(6)]),
             (x, x, *np.ones((22, 100), np.float32)),

@@ -67,6 +67,7 @@ def resume(rank, method, way, folder):
 
 METHODS = [DILOCO, "allreduce", "choco", f"async-diloco(step_counts={[[1, 2]] * N})"]
 METHODS += ["async-allreduce(compressor=int4)", "allreduce(compressor=int8)"]
+METHODS += ["async-allreduce(compressor=rotated2)"]
 WAYS = ["before wrapping", "one file", "torch.distributed.checkpoint"]
 CASES = [(method, way) for method in METHODS for way in WAYS] + [("motef", WAYS[2])]
 

@@ -31,6 +31,7 @@ from offbeat.runtime.distributed.steppers import gradients
 GPU = "cuda:1"
 PLACES = ["host", "GPU with NCCL's rules", "GPU with gloo"]
 OVERLAPPED = f"async-diloco(compressor=int4, step_counts={[[2, 2]] * N})"
+ROTATED = "allreduce(compressor=rotated2)"
 
 
 def open_place(stack, place):
@@ -130,6 +131,8 @@ LOOPS = {
     ),
     OVERLAPPED: lambda: train_diloco("int4", 4, [[2, 2]] * N),
     "allreduce(compressor=bf16)": lambda: train_allreduce("bf16", 16, may_be_clipped=True),
+    ROTATED: lambda: train_allreduce("rotated2", 16),
+    "allreduce(compressor=rotated1)": lambda: train_allreduce("rotated1", 16),
 }
 
 
@@ -163,7 +166,7 @@ def resume_on_two_ranks(rank, method):
 
 
 @pytest.mark.wide
-@pytest.mark.parametrize("method", [*list(LOOPS)[:2], "async-diloco(compressor=int4)"])
+@pytest.mark.parametrize("method", [*list(LOOPS)[:2], "async-diloco(compressor=int4)", ROTATED])
 def test_a_state_loads_on_fewer_ranks(method, pool):
     assert sum(pool.run(resume_on_two_ranks, method)) < 0
 
@@ -224,6 +227,25 @@ def test_an_overflow_in_one_bucket_of_one_rank_leaves_no_trace(pool):
     np.testing.assert_allclose(pool.run(overflow_once), expected, rtol=0, atol=1e-10)
 
 
+def train_with_scaler(rank, scale, growth):
+    loop = Loop(rank, ROTATED, dtype=torch.float32)
+    scaler = torch.amp.GradScaler("cpu", scale, growth_interval=growth)
+    for step in range(12):
+        before = flatten(loop.model).copy()
+        factor = torch.inf if (rank, step) == (1, 5) else 1
+        with loop.model[2].bias.register_hook(lambda g, factor=factor: g * factor):
+            scaler.scale(loop.compute_loss()).backward()
+        scaler.step(loop.optimizer)
+        scaler.update()
+        assert (flatten(loop.model) == before).all() == (step == 5)
+    return flatten(loop.model)
+
+
+def test_with_two_bits_all_ranks_skip_an_overflow_and_the_loss_scale_changes_nothing(pool):
+    models = pool.run(train_with_scaler, 1.0, 1000) + pool.run(train_with_scaler, 2.0**20, 2)
+    np.testing.assert_array_equal(models, [models[0]] * 2 * N)
+
+
 def list_large_means(rank, method):
     """Return the steps whose mean gradient is large. One rank has an outlier in step 5."""
     loop, norms = Loop(rank, method), []
@@ -240,7 +262,7 @@ def list_large_means(rank, method):
 
 
 @pytest.mark.wide
-@pytest.mark.parametrize("compressor", ["int4", "int8", "bf16"])
+@pytest.mark.parametrize("compressor", ["int4", "int8", "bf16", "rotated2"])
 @pytest.mark.parametrize("method", ["allreduce", "async-allreduce"])
 def test_a_clipped_spike_spoils_one_step(method, compressor, pool):
     by_rank = pool.run(list_large_means, f"{method}(compressor={compressor})")
@@ -256,7 +278,7 @@ def freeze_a_layer(rank, method, dtype):
 
 @pytest.mark.wide
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-@pytest.mark.parametrize("method", list(LOOPS)[:2])
+@pytest.mark.parametrize("method", [*list(LOOPS)[:2], ROTATED])
 def test_the_errors_do_not_move_a_frozen_layer(method, dtype, pool):
     changes = np.array(pool.run(freeze_a_layer, method, dtype))
     assert (changes == changes[0]).all()
@@ -328,8 +350,9 @@ def test_the_errors_of_a_state_without_buckets_load_whole_and_those_with_them_bi
     pool.run(load_into_buckets)
 
 
-def load_states_of_different_steps(rank):
-    loop = Loop(rank, "allreduce(compressor=int4)")
+def load_states_of_different_steps(rank, method):
+    with without_entry_scales() if method == ROTATED else ExitStack():  # it has scales for SGD too
+        loop = Loop(rank, method)
     states = [(loop.run(12), loop.save())[1] for _ in range(2)]
     errors = [one[1]["param_groups"][0]["offbeat"][f"rank {rank}"][0] for one in states]
     assert any("scales" in one for one in errors[1]["errors"])
@@ -338,8 +361,9 @@ def load_states_of_different_steps(rank):
     return loop.run(3)
 
 
-def test_ranks_that_load_different_scales_still_decode_the_same_means(pool):
-    models = pool.run(load_states_of_different_steps)
+@pytest.mark.parametrize("method", ["allreduce(compressor=int4)", ROTATED])
+def test_ranks_that_load_different_scales_still_decode_the_same_means(method, pool):
+    models = pool.run(load_states_of_different_steps, method)
     np.testing.assert_array_equal(models, [models[0]] * N)
 
 

@@ -148,6 +148,15 @@ def test_a_run_ends_with_one_trained_model(seed, tmp_path):
     check_run(*draw_run(seed), seed, tmp_path)
 
 
+@pytest.mark.wide
+@pytest.mark.parametrize(
+    ("method", "number"), [("allreduce", 3), ("async-allreduce", 7), ("allreduce", 14)]
+)
+def test_machines_that_return_decode_two_bits_as_the_others_do(method, number, tmp_path):
+    job, fleet = draw_run(number)
+    check_run(job | {"method": f"{method}(compressor=rotated2)"}, fleet, number, tmp_path)
+
+
 def test_a_missing_batch_is_found_although_a_restarted_machine_has_had_none(tmp_path):
     lines = [f"{number % 2} {10 + number % 2} {number}" for number in range(40) if number != 7]
     (tmp_path / "batches.txt").write_text("\n".join(lines))

@@ -73,7 +73,7 @@ def test_it_equals_a_plain_loop_and_resumes_and_replays_bitwise(variant, tmp_pat
 
 
 @pytest.mark.each(3)
-@pytest.mark.parametrize("compressor", ["bf16", "int8", "int4"])
+@pytest.mark.parametrize("compressor", ["bf16", "int8", "int4", "rotated2"])
 def test_a_compressed_run_saves_bytes_and_resumes_bitwise(compressor, tmp_path):
     method = f"async-allreduce(lr=0.01, compressor={compressor})"
     settings = UNEVEN, "quadratic(1024, noise=0.1)"

@@ -13,6 +13,7 @@ import offbeat
 from offbeat.algorithms.gossip import ALGORITHMS, allreduce
 from offbeat.core.errors import PeerError
 from offbeat.runtime.allreduce.gradient_round import Report
+from offbeat.runtime.calibration.measure import measure_compression
 from offbeat.runtime.gossip.live.make import make_node
 from offbeat.runtime.gossip.node.network import GRADIENT_REPORT_FIELDS
 
@@ -28,7 +29,7 @@ def test_the_simulator_equals_a_plain_loop(method, tmp_path):
 
 
 @pytest.mark.wide
-@pytest.mark.parametrize("method", list(CASES)[::4])
+@pytest.mark.parametrize("method", [*list(CASES)[::4], "allreduce(compressor=rotated2)"])
 @pytest.mark.parametrize("engine", ["zmq", "ray(workers_per_actor=2)"])
 def test_processes_equal_a_plain_loop_and_their_replay(method, engine, tmp_path):
     result = assert_resumed_run_is_exact(method, tmp_path, engine=engine)
@@ -100,3 +101,8 @@ def test_settings_that_do_not_fit_are_refused(method, text):
 
 def test_the_network_has_room_for_a_gradient_rounds_reports():
     assert len(Report._fields) == GRADIENT_REPORT_FIELDS
+
+
+def test_calibrate_times_rotated_rows_although_they_are_no_message():
+    run = experiment(canonical(2, 256, m=200), allreduce(compressor="rotated2"), None)
+    assert min(measure_compression(run)) > 0

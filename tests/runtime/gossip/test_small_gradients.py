@@ -36,9 +36,10 @@ def measure_small_rows(result):
     return result.x.reshape(8, 16)[1::2].mean()
 
 
+@pytest.mark.parametrize("compressor", ["int4", "rotated2"])
 @pytest.mark.parametrize("method", METHODS)
-def test_rows_with_tiny_gradients_learn_as_with_exact_means(method):
-    exact, quantised = (train(name) for name in (method, f"{method}(compressor=int4)"))
+def test_rows_with_tiny_gradients_learn_as_with_exact_means(method, compressor):
+    exact, quantised = (train(name) for name in (method, f"{method}(compressor={compressor})"))
     assert measure_small_rows(exact) > 0.3
     assert measure_small_rows(quantised) == pytest.approx(measure_small_rows(exact), rel=0.05)
 

@@ -83,11 +83,14 @@ def test_a_core_method_trains_as_well_as_ddp(tmp_path, run_ddp, launcher, method
 
 
 @pytest.mark.wide
-@pytest.mark.parametrize("method", [*CORE_METHODS, "allreduce(compressor=int4)", "motef-pairs"])
+@pytest.mark.parametrize(
+    "method",
+    [*CORE_METHODS, "allreduce(compressor=int4)", "motef-pairs", "allreduce(compressor=rotated2)"],
+)
 def test_both_launchers_give_one_model(tmp_path, method):
     patched = run_torchrun(tmp_path, "clip", ranks=4, method=method)
     launched = run_launch(tmp_path, "clip", "4 50ms stragglers=1x3 latency_s=5ms", method=method)
-    tolerance = 0.02 if "int4" in method else 1e-5  # the launchers cut other buckets
+    tolerance = 0.02 if "compressor" in method else 1e-5  # the launchers cut other buckets
     assert_same_weights(launched.ranks[0]["model"], patched.ranks[0]["model"], tolerance)
 
 

@@ -193,6 +193,7 @@ def test_all_nodes_end_with_the_model_of_a_plain_loop(method, seed, list_rounds)
         "async-diloco(compressor=topk(9), warmup_steps=2)",
         "async-diloco(compressor=bf16, weights=equal)",
         "async-diloco(compressor=int8, warmup_steps=14)",
+        "async-allreduce(compressor=rotated2)",
     ],
 )
 def test_a_replacement_gets_the_optimiser_the_schedule_and_the_buffers(method, name):
