@@ -176,9 +176,8 @@ def test_kill_9_then_resume_under_a_real_clock(tmp_path):
         run.start("resume", str(folder), "--set", f"stop.steps={reached + 100}")
         code, out, err = run.end()
         assert (code, err) == (0, "")
-        warning, *losses, head, row, picture = out.strip().split("\n")
-        told = " ".join(losses)
-        assert told.count("WARNING") == told.count("lost its optimiser's moments") == 8, out
+        warning, *others, head, row, picture = out.strip().split("\n")
+        assert others == [], out  # so no worker has lost its optimiser's moments
         assert "RAY_ADDRESS is ignored" in warning
         assert [line.split()[0] for line in (head, row, picture)] == ["method", "run", "picture:"]
         assert run.left(limit_s=5.0) == []
