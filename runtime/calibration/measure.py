@@ -11,7 +11,6 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.base import get_method_name
-from offbeat.algorithms.compression.partition import Partition, PartReducer, is_rotated
 from offbeat.algorithms.gossip import Gossip
 from offbeat.core.errors import ComputeError, Diverged
 from offbeat.core.randomness import rng
@@ -147,6 +146,8 @@ def measure_compression(experiment: Experiment) -> tuple[float, float]:
         if length < MAX_COMPRESSED_SIZE:
             shapes.append(shape)
             length += math.prod(shape)
+    from offbeat.algorithms.compression.partition import Partition, PartReducer, is_rotated
+
     compressor = owner.compressor.for_shapes(shapes)
     dtype = experiment.task.initial(experiment.seed).dtype
     x = rng(0, "calibrate").standard_normal((1, length)).astype(dtype)
