@@ -30,14 +30,15 @@ def train(rank, habit):
         inner = torch.optim.SGD(model.parameters(), 0.01)
         with offbeat.DistributedOptimizer(model, inner, "pure(compressor=int4)") as optimizer:
             stepper = optimizer._replica.stepper
-            reference = PartReducer(stepper._partition, 0)
-            encode, sent, early = stepper._encode, [], 0
+            frames = stepper._frames
+            reference = PartReducer(frames._partition, 0)
+            encode, sent, early = frames.encode, [], 0
 
-            def note_bytes(values):
-                sent.append(encode(values))
+            def note_bytes(*arguments):
+                sent.append(encode(*arguments))
                 return sent[-1]
 
-            stepper._encode = note_bytes
+            frames.encode = note_bytes
             for step in range(STEPS):
                 optimizer.zero_grad()
                 for _ in range(2 if habit == "accumulates" else 1):
@@ -47,10 +48,10 @@ def train(rank, habit):
                 if habit == "clips once" and step == 3:
                     nn.utils.clip_grad_norm_(model.parameters(), 1e-3)
                 gradient = stepper._parameters.read_gradient().numpy()
-                encoder = stepper._encoder
+                encoder = frames.encoder
                 optimizer.step()
-                early += stepper._encoder is not encoder
-                with patch.object(reference, "_has_kernels", False):
+                early += frames.encoder is not encoder
+                with patch.object(reference, "_find_kernels", return_value=None):
                     np.testing.assert_array_equal(sent[-1], reference.encode(gradient))
     return early
 

@@ -66,7 +66,7 @@ def follow_own_count(rank, habit):
         for count, indices in enumerate(batches):
             if "by hand" in habit:
                 optimizer.param_groups[0]["lr"] = RATE / (count + 1)
-            time.sleep(0.02 * (rank > 0))
+            time.sleep(0.3 * (rank == 3))  # one straggler, for which the rounds do not wait
             take_step(model, optimizer, indices)
             if "scheduler" in habit and ("sometimes" not in habit or count % 2):
                 scheduler.step()
