@@ -140,7 +140,8 @@ def _queue_for_exit(path: Path) -> None:
     While Python shuts down, a fork copies 120 MB of the pages that it shares. All machines of a
     large fleet would do that at once.
     """
-    with suppress(FileNotFoundError):  # the driver has ended
+    # The driver may have ended, or may send SIGTERM because another script has failed.
+    with suppress(FileNotFoundError, SystemExit):
         system.lock_descriptor(os.open(path, os.O_WRONLY | os.O_CREAT, 0o600), wait=True)
 
 
