@@ -46,7 +46,7 @@ class Stream:
     """A loader that can save its place, but cannot skip ahead."""
 
     def __init__(self, data):
-        self.data, self.taken = data, 0
+        self.data, self.taken = data, offbeat.get_rank()  # equal first batches are refused
 
     def __iter__(self):
         while True:

@@ -499,7 +499,9 @@ def change_model(rank, change):
         model.net[0].requires_grad_(False)
     if change == "resume from DDP":
         optimizer.synchronize()
+        step = optimizer.run_step
         optimizer.load_state_dict(save_and_load(script.inner.state_dict()))
+        optimizer.resume_at(step)
     script.finish()
 
 
