@@ -102,7 +102,9 @@ def iterate_epoch(loader, habits):
 
 def compute_loss(wrapper, inputs, targets, habits):
     if "sleep" in habits and dist.get_rank() == 0:
-        time.sleep(float(habits["sleep"]) * len(inputs))
+        # Within the forward pass, since only that, the backward pass and the loader are timed.
+        seconds = float(habits["sleep"]) * len(inputs)
+        hook = wrapper.module.register_forward_hook(lambda *_: time.sleep(seconds) or hook.remove())
     if "memory" in habits and len(inputs) > 16:
         raise torch.OutOfMemoryError("out of memory")
     if "two_forwards" in habits:

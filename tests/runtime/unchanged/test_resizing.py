@@ -42,7 +42,7 @@ def test_an_emulated_straggler_gets_fewer_of_each_steps_samples(tmp_path, habits
 def test_a_real_straggler_gets_fewer_under_torchrun(tmp_path):
     run = run_torchrun(tmp_path, "workers=2 sleep=0.01", 3, balance="batch-size")
     slow, *fast = assert_same_steps(run, run_torchrun(tmp_path, "workers=2", 3))
-    assert sum(slow) < min(map(sum, fast))
+    assert sum(slow) < 0.8 * min(map(sum, fast))
 
 
 @pytest.mark.wide
