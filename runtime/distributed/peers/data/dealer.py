@@ -107,11 +107,20 @@ class DealtFeed(SamplerFeed):
 
 
 class BatchTurn(NamedTuple):
-    """Whether the machine takes a batch now, its reserved batches, and the step of a stop."""
+    """Whether the machine takes a batch now, and which.
+
+    Attributes:
+        reserved: Its reserved batches.
+        stop_step: The step at which the run stops.
+        count: How many batches each process takes.
+        epoch_end: The first batch after the script's epoch, if the machines are not in lock step.
+    """
 
     is_due: bool
     reserved: list[int]
     stop_step: int
+    count: int
+    epoch_end: int
 
 
 class LedgerDealer:
@@ -245,20 +254,17 @@ class LedgerDealer:
                 requests.wants_stop = True
         session.is_lock_step = self.is_lock_step
         turn = session.wait(lambda: self._find_turn(feed, request.size, request.size), is_turn=True)
-        count = request.size
         if turn is not None and turn.is_due:
+            count = request.size
             if request.is_divided:
                 count = self._stepper.divide_step(request.size)[session.launch.index]
-            key, needed = "", 0
-            if isinstance(feed, DealtFeed):
-                key, needed = feed.key, count * island.size
-            if len(turn.reserved) < needed:
+            key = feed.key if isinstance(feed, DealtFeed) else ""
+            if key and len(turn.reserved) < count * island.size:
                 session.flush()
                 with session.requesting() as requests:
-                    requests.needs = key, needed
-            batch = TakenBatch(position.step, key, [], count / request.size)
+                    requests.needs = key, count * island.size
             turn = session.wait(
-                lambda: self._claim_turn(self._find_turn(feed, count, request.size), batch, needed),
+                lambda: self._claim_turn(self._find_turn(feed, count, request.size), key, request),
                 is_for_batch=True,
                 is_turn=True,
             )
@@ -269,14 +275,14 @@ class LedgerDealer:
         if not turn.is_due:
             return None
         if isinstance(feed, LoaderFeed):
-            self._begin_own_batches(feed, count)
-            return [0] * count
+            self._begin_own_batches(feed, turn.count)
+            return [0] * turn.count
         assert isinstance(feed, DealtFeed)
-        numbers = turn.reserved[: count * island.size]
+        numbers = turn.reserved[: turn.count * island.size]
         self._state.files.note_batches(list(map(feed.name_batch, numbers)))
         upcoming = turn.reserved[island.rank :: island.size]
         feed.expect(upcoming)
-        return upcoming[:count]
+        return upcoming[: turn.count]
 
     def _begin_own_batches(self, feed: LoaderFeed, count: int) -> None:
         files = self._state.files
@@ -314,30 +320,40 @@ class LedgerDealer:
         is_short = estimate + ROUNDING < (step + 1) * session.launch.world_size
         return is_short and ledger.met <= step and ledger.stop_step == NEVER
 
-    def _find_epoch_duty(self, feed: DealtFeed, reserved: list[int], size: int) -> bool | None:
-        """Return whether the end of an epoch demands a batch or forbids one; None if neither.
+    def _find_epoch_duty(
+        self, feed: DealtFeed, reserved: list[int], size: int
+    ) -> tuple[bool | None, int]:
+        """Return whether the epoch's end demands a batch, forbids one or neither, and that end.
 
         A machine takes no batch of the next epoch early, and in an epoch's last step it takes all
         that are still reserved for it. Otherwise a run of whole epochs would end without the
         batches of its slow machines. A step has ``size`` batches per process.
         """
         session, step = self._session, self.position.step
-        ledger, world_size = session.member.ledger, session.launch.world_size
-        is_running = ledger.met <= step and ledger.stop_step == NEVER
-        if self.is_lock_step or not (is_running and self._has_had_batch) or session.script.pending:
-            return None
+        member, ledger, world_size = (
+            session.member,
+            session.member.ledger,
+            session.launch.world_size,
+        )
+        if self.is_lock_step or session.script.pending:
+            return None, NEVER
         used = sum(end - start for start, end in ledger.used.get(feed.key, ()))
         step_end = used + round(((step + 1) * world_size - ledger.batches) * size)
         epoch_end = feed.find_epoch_end(max(step_end - world_size * size, 0))
+        member.requests.epoch_step = step + math.ceil((epoch_end - step_end) / (world_size * size))
+        # A meeting may rely on the promise of a note that is still on its way.
+        is_running = max(ledger.met, member.next_step) <= step and ledger.stop_step == NEVER
+        if not (is_running and self._has_had_batch):
+            return None, epoch_end
         if not reserved or reserved[0] < epoch_end:
-            return True if epoch_end <= step_end else None
-        return False if epoch_end >= step_end else None
+            return (True if epoch_end <= step_end else None), epoch_end
+        return (False if epoch_end >= step_end else None), epoch_end
 
     def _find_turn(self, feed: Feed, count: int, size: int) -> BatchTurn | None:
         """Return whether to take ``count`` batches, in a step of ``size`` batches per process."""
         session, step = self._session, self.position.step
         member, ledger = session.member, session.member.ledger
-        member.requests.lacks_job = False
+        member.requests.lacks_job, member.requests.epoch_step = False, NEVER
         if ledger.has_ended and ledger.stop_step == NEVER:
             last_step = max(status.run_step for status in ledger.statuses.values())
             if step >= last_step:
@@ -348,7 +364,7 @@ class LedgerDealer:
         if (member.is_announcing_stop or ledger.is_choosing_stop) and not ledger.has_ended:
             return None
         round_steps, run_batches = session.method.estimate_pace()
-        reserved, duty = [], None
+        reserved, duty, epoch_end = [], None, NEVER
         if isinstance(feed, DealtFeed):
             for other in ledger.reserved.keys() - {feed.key}:
                 if other.startswith(f"{feed.name}, "):
@@ -356,14 +372,14 @@ class LedgerDealer:
                         f"loader: it has {feed.key} here, but the run has {other}. Use the same on "
                         "all machines, and give a second sampler another seed."
                     )
-            if (divider := self._stepper.divider) is not None:
-                count = max(count, divider.taken)
-            ahead = max(feed.fetches_ahead, count) if feed.fetches_ahead else 0
-            batches = (count * LOOKAHEAD_ROUNDS * round_steps + ahead) * session.island.size
+            divider = self._stepper.divider
+            most = count if divider is None else max(count, divider.taken)
+            ahead = max(feed.fetches_ahead, most) if feed.fetches_ahead else 0
+            batches = (most * LOOKAHEAD_ROUNDS * round_steps + ahead) * session.island.size
             member.requests.wants[feed.key] = min(batches, MAX_WANTED_BATCHES // MAX_LOADERS)
             self._skip_fatal_batches(feed)
             reserved = member.list_reserved(feed.key)
-            duty = self._find_epoch_duty(feed, reserved, size)
+            duty, epoch_end = self._find_epoch_duty(feed, reserved, size)
         is_due = self._is_batch_due(run_batches) if duty is None else duty
         is_due &= not ledger.has_ended
         if is_due and self._has_had_batch and not (self._stepper.has_job or self.is_lock_step):
@@ -372,21 +388,27 @@ class LedgerDealer:
                 member.requests.lacks_job = True
                 return None
             is_due = bool(duty)
-        return BatchTurn(is_due, reserved, ledger.stop_step)
+        return BatchTurn(is_due, reserved, ledger.stop_step, count, epoch_end)
 
     def _claim_turn(
-        self, turn: BatchTurn | None, batch: TakenBatch, needed: int
+        self, turn: BatchTurn | None, sampler: str, request: StepRequest
     ) -> BatchTurn | None:
-        requests = self._session.member.requests
+        """Take the batches of a turn that is due. A share of ``balance`` ends with its epoch."""
+        requests, processes = self._session.member.requests, self._session.island.size
         if turn is None:
             return None
-        if turn.is_due and len(turn.reserved) < needed:
-            requests.needs = batch.sampler, needed
+        if turn.is_due and sampler and len(turn.reserved) < turn.count * processes:
+            requests.needs = sampler, turn.count * processes
             return None
         requests.needs = "", 0
-        if turn.is_due:
-            requests.batches.append(batch._replace(numbers=turn.reserved[:needed]))
-            self._session.mailbox.batch_began_s = clock.read_s()
+        if not turn.is_due:
+            return turn
+        left = sum(number < turn.epoch_end for number in turn.reserved)
+        if request.is_divided and 0 < left < len(turn.reserved):
+            turn = turn._replace(count=min(turn.count, math.ceil(left / processes)))
+        numbers, share = turn.reserved[: turn.count * processes], turn.count / request.size
+        requests.batches.append(TakenBatch(self.position.step, sampler, numbers, share))
+        self._session.mailbox.batch_began_s = clock.read_s()
         return turn
 
     def _add_loader(self, loader: Iterable[Any]) -> Feed:

@@ -97,6 +97,8 @@ class ScriptRequests:
         needs: A sampler of which it lacks batches, and how many it is waiting for.
         meeting: The last step at which it has waited for all batches before it.
         step: The last step of the run that it has begun.
+        epoch_step: The last step of its epoch, in which it takes its reserved batches even if the
+            run has had enough.
         place: The point of the script that it has reached.
         posting: Its input to the all-gather at that point.
         waiting_s: Since when it has been waiting for the rounds; inf if it is not.
@@ -115,6 +117,7 @@ class ScriptRequests:
     needs: tuple[str, int] = ("", 0)
     meeting: int = 0
     step: int = 0
+    epoch_step: int = NEVER
     place: Place = (0, 0)
     posting: Posting | None = None
     waiting_s: float = math.inf
@@ -137,6 +140,7 @@ class RunMember:
         requests: The script's progress and needs.
         model_round: The last round applied to this machine's model; None if that is not intact.
         notes: Each member's note in the last round.
+        next_step: The step before which its latest note has promised to send no batch.
         read_last_save: Returns the step and time of this machine's last save.
         round_s: The time between the last two rounds.
         reasons: Why machines have left.
@@ -166,6 +170,7 @@ class RunMember:
         self.healer = Healer[AppliedRound](mailbox.outcomes, position, snapshots, mailbox.max_means)
         self.model_round: AppliedRound | None = self.describe_round()
         self.notes: dict[int, MemberNote] = {}
+        self.next_step = 0
         self.read_last_save: Callable[[], LastSave | None] = lambda: None
         self.round_s = 0.0
         self.restarting: dict[int, float] = {}
@@ -329,11 +334,12 @@ class RunMember:
         requests, ledger = self.requests, self.ledger
         count = _count_batches(handovers)
         is_overdue = self.is_away_for(self._launch.timeout_s, now_s)
-        next_step = max(requests.status.run_step, self.run_step)
+        next_step = max(requests.status.run_step, min(self.run_step, requests.epoch_step))
         if requests.batches[count:] and not is_overdue:
             next_step = requests.batches[count].step
         elif is_overdue or requests.is_closed or not self.has_model or ledger.stop_step < NEVER:
             next_step = NEVER
+        self.next_step = next_step
         if self._earlier is None:
             last = ledger.statuses.get(self._me)
             self._earlier = [last] if last else []
