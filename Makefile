@@ -1,5 +1,6 @@
 # Two commands do all the set-up: `make demo` and `make test`.
-PYTHON ?= python3
+# Ray, which the tests and the demo use, has no build for Python 3.15 yet.
+PYTHON ?= python$(shell cat .python-version)
 VENV := .venv
 BIN := $(VENV)/bin
 # One thread per process: on a small machine, competing thread pools slow each other down.
@@ -9,11 +10,10 @@ export OPENBLAS_NUM_THREADS ?= 1
 .PHONY: demo test rest launchers all release rounding smoke gpu oldest install-newest newest soak hard storm lint types generate pictures docs clean
 .DELETE_ON_ERROR:
 
-$(VENV)/.installed: pyproject.toml constraints.txt deploy/packaging.py
-	$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "offbeat needs Python 3.11 or newer: make PYTHON=python3.11 ...")'
+$(VENV)/.installed: .python-version pyproject.toml constraints.txt deploy/packaging.py
 	$(PYTHON) -m venv $(VENV)
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile -c constraints.txt -e '.[dev]'
-	$(BIN)/python -m compileall -qq -j 0 -x '/tests?/' $(VENV)/lib || true  # on all cores; pip would use one
+	$(BIN)/python -W ignore -m compileall -qq -j 0 -x '/tests?/' $(VENV)/lib || true  # on all cores; pip would use one
 	touch $@
 
 demo: $(VENV)/.installed  ## the three core methods against DDP on Ray actors; the report is in runs/demo
@@ -102,7 +102,7 @@ install-newest:
 	$(PYTHON) -m venv $(NEW_VENV)
 	$(NEW_VENV)/bin/python -m pip install --quiet --disable-pip-version-check -c constraints.txt uv
 	$(NEW_VENV)/bin/uv pip install --quiet --system-certs --python $(NEW_VENV) --upgrade -e '.[dev]'
-	$(NEW_VENV)/bin/python -m compileall -qq -j 0 -x '/tests?/' $(NEW_VENV)/lib || true
+	$(NEW_VENV)/bin/python -W ignore -m compileall -qq -j 0 -x '/tests?/' $(NEW_VENV)/lib || true
 	@$(NEW_VENV)/bin/python -m pip list --disable-pip-version-check | grep -E '^(torch|ray|numpy) '
 
 newest: install-newest  ## the quick suite and the starter script, on the newest releases
