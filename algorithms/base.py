@@ -3,14 +3,12 @@
 import re
 from collections.abc import Mapping
 from copy import copy
-from typing import Literal, TypeVar, cast
+from typing import Literal, cast
 
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import Registry, Spec
 
 __all__ = ["completed"]
-
-Base = TypeVar("Base")
 
 
 OptimizerUse = Literal["step", "outer", "mean", "tracked", "server"] | None
@@ -96,7 +94,7 @@ def find_default_work(method: object, takes_outer_optimizer: bool = False) -> st
     return getattr(method, "default_work", None) or (compatible[0] if compatible else "gradient")
 
 
-def completed(given: object, base: type[Base]) -> Base:
+def completed[Base](given: object, base: type[Base]) -> Base:
     """Give a duck-typed object the default attributes and methods of ``base``.
 
     Args:

@@ -47,7 +47,7 @@ def figures(tree: Path, imports: Path, benchmark: str, words: list[str]) -> dict
     run = subprocess.run(command, stdout=subprocess.PIPE, text=True, env=environment, cwd=tree)
     try:
         found = json.loads(run.stdout.splitlines()[-1])["figures"]
-    except (IndexError, ValueError, KeyError):
+    except IndexError, ValueError, KeyError:
         raise SystemExit(f"{benchmark} in {tree} printed no figures:\n{run.stdout}") from None
     flat = {}
     for key, value in found.items():

@@ -65,7 +65,7 @@ def describe_processor() -> str:
     try:
         with open("/proc/cpuinfo") as file:
             cpu = next(line.split(":")[1].strip() for line in file if "model name" in line)
-    except (OSError, StopIteration):
+    except OSError, StopIteration:
         pass
     return f"{os.cpu_count()} x {cpu}"
 

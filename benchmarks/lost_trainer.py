@@ -137,7 +137,7 @@ def write_hosts(path: Path) -> None:
     listeners = [socket.create_server(("127.0.0.1", 0)) for _ in NAMES]
     table = '[[hosts]]\nname = "{}"\naddress = "127.0.0.1"\nport = {}\n'
     ports = [one.getsockname()[1] for one in listeners]
-    path.write_text("".join(map(table.format, NAMES, ports)))
+    path.write_text("".join(map(table.format, NAMES, ports, strict=True)))
     for listener in listeners:
         listener.close()
 

@@ -15,7 +15,6 @@ from contextlib import contextmanager
 from datetime import timedelta
 from multiprocessing.connection import wait
 from pathlib import Path
-from typing import TypeVar
 
 import torch.distributed as dist
 
@@ -27,8 +26,6 @@ SUBNET = "192.0.2"
 STORE_PORT = 29500
 TIMEOUT = timedelta(seconds=60)
 BURST_BYTES = 3200  # two packets; an idle link lets this much pass at once
-
-T = TypeVar("T")
 
 
 def run_commands(lines: list[str]) -> None:
@@ -100,13 +97,13 @@ def prepare_rank(rank: int) -> None:
     retain_freed_memory()  # offbeat does this, so the baselines do too
 
 
-def run_ranks(function: Callable[[], T | None], ranks: int, bandwidth: float | None) -> T:
+def run_ranks[T](function: Callable[[], T | None], ranks: int, bandwidth: float | None) -> T:
     """Limit the links to ``bandwidth``, and return the result of ``fork_ranks``."""
     shape_links(ranks, bandwidth)
     return fork_ranks(function, ranks)
 
 
-def fork_ranks(function: Callable[[], T | None], ranks: int) -> T:
+def fork_ranks[T](function: Callable[[], T | None], ranks: int) -> T:
     """Call ``function`` on each rank of a new gloo group, until one of them returns a result."""
     context = multiprocessing.get_context("fork")  # the ranks need not load torch and the data
     receiver, sender = context.Pipe(duplex=False)

@@ -5,22 +5,19 @@ mypy checks code that uses them against both libraries, and ``is_tensor`` narrow
 kind, so assigning one to a slice of another needs an ``ignore[assignment]``.
 """
 
-from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from numpy.typing import NDArray
 
 if TYPE_CHECKING:
     from torch import Tensor
 
-    Array: TypeAlias = NDArray | Tensor
+    type Array = NDArray | Tensor
     ArrayKind = TypeVar("ArrayKind", NDArray, Tensor)
     """For a function whose callers know the kind. Its body is checked once for each."""
 else:  # importing offbeat must not load torch
     Array = Any
     ArrayKind = TypeVar("ArrayKind")
-
-ArrayT = TypeVar("ArrayT", bound=Array)
-"""For a function that returns the kind that it is given, and also accepts an ``Array``."""
 
 
 def as_declared(x: Array) -> NDArray:

@@ -67,7 +67,7 @@ def _is_setting(value: object, first: object) -> bool:
     if type(value) is not type(first):
         return False
     if isinstance(value, tuple) and isinstance(first, tuple):
-        return len(value) == len(first) and all(map(_is_setting, value, first))
+        return len(value) == len(first) and all(map(_is_setting, value, first, strict=True))
     return isinstance(value, (*PLAIN, np.generic, np.dtype, PurePath, range)) and value == first
 
 

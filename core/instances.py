@@ -5,7 +5,7 @@ import random
 from collections import deque
 from collections.abc import Iterable, Mapping
 from copy import copy, deepcopy
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 
@@ -13,12 +13,11 @@ from offbeat.core.errors import ConfigError
 from offbeat.core.state import dump_state, hash_state, load_state
 from offbeat.core.tensors import is_tensor
 
-T = TypeVar("T")
 UNSUPPORTED = "unsupported"  # the kind of an attribute that no checkpoint can hold
 NOT_COPYABLE = (TypeError, RuntimeError, pickle.PicklingError)  # files, locks, modules, graphs
 
 
-def copy_instance(template: T, shared: Iterable[object] = ()) -> T:
+def copy_instance[T](template: T, shared: Iterable[object] = ()) -> T:
     """Return a deep copy of ``template``, except for ``shared`` objects and what has no copy."""
     instance = copy(template)
     memo: dict[int, object] = {id(value): value for value in shared}
@@ -107,7 +106,7 @@ def _dump_value(value: Any) -> list[Any]:
         plain = list(value)
     try:
         return [kind, dump_state(plain)]
-    except (ConfigError, RecursionError):  # reported if the state is ever needed
+    except ConfigError, RecursionError:  # reported if the state is ever needed
         return [UNSUPPORTED, type(value).__name__]
 
 
@@ -126,7 +125,7 @@ def _is_equal(value: object, other: object) -> bool:
         return value.shape == other.shape and value.tobytes() == other.tobytes()
     try:
         return hash_state(value) == hash_state(other)
-    except (ConfigError, RecursionError):
+    except ConfigError, RecursionError:
         pass
     try:
         return pickle.dumps(value) == pickle.dumps(other)

@@ -71,7 +71,7 @@ def refers_to_user_code(value: object) -> bool:
 
     try:
         Finder(io.BytesIO(), 5, buffer_callback=lambda array: None).dump(value)
-    except (TypeError, ValueError, AttributeError, RuntimeError, pickle.PicklingError):
+    except TypeError, ValueError, AttributeError, RuntimeError, pickle.PicklingError:
         return True
     return bool(found)
 

@@ -30,7 +30,6 @@ from offbeat.core.limits import check_nesting
 from offbeat.core.names import shorten_labels
 
 F = TypeVar("F", bound=Callable[..., Any])
-T = TypeVar("T")
 
 Positive = Annotated[float, Field(gt=0, allow_inf_nan=False)]
 NonNegative = Annotated[float, Field(ge=0, allow_inf_nan=False)]
@@ -213,7 +212,7 @@ class _ArgumentConverter:
         )
 
 
-def _wrap_validation_errors(
+def _wrap_validation_errors[F: Callable[..., Any]](
     call: F, where: str, known: Mapping[str, object], annotations: Mapping[str, object]
 ) -> F:
     """Wrap ``call`` to convert its arguments, and to raise ConfigError where pydantic fails."""
@@ -546,7 +545,7 @@ name(arguments) or name:argument
     source = f"f({quoted})"
     try:
         call = ast.parse(source, mode="eval").body
-    except (SyntaxError, ValueError, RecursionError, MemoryError):
+    except SyntaxError, ValueError, RecursionError, MemoryError:
         raise unreadable from None
     if not isinstance(call, ast.Call) or not isinstance(call.func, ast.Name):
         raise unreadable
@@ -562,13 +561,13 @@ def _evaluate_argument(node: ast.expr, source: str) -> Any:
         return [_evaluate_argument(item, source) for item in node.elts]
     try:
         return ast.literal_eval(node)
-    except (ValueError, TypeError, RecursionError):
+    except ValueError, TypeError, RecursionError:
         written = ast.get_source_segment(source, node)
         return {"true": True, "false": False}.get(str(written), written)
 
 
 @dataclass_transform(kw_only_default=True, frozen_default=True, field_specifiers=(Field,))
-def settings(cls: type[T]) -> type[T]:
+def settings[T](cls: type[T]) -> type[T]:
     """Make a class a frozen, keyword-only dataclass whose invalid fields raise ``ConfigError``."""
     # A deferred build would later replace the __init__ that is wrapped below.
     config = ConfigDict(**_STRICT | {"defer_build": False})

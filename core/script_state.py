@@ -13,7 +13,7 @@ import uuid
 from collections.abc import Callable, Iterable, Sequence
 from importlib import import_module, invalidate_caches
 from pathlib import Path
-from typing import Any, ClassVar, NamedTuple, TypeVar
+from typing import Any, ClassVar, NamedTuple
 
 import psutil
 
@@ -24,7 +24,6 @@ from offbeat.core.module_state import DEVICE_QUERIES, ModuleRestorer, Surroundin
 from offbeat.core.own_modules import is_installed
 from offbeat.core.torch_settings import apply_torch_settings, capture_torch_settings
 
-T = TypeVar("T")
 VISIBLE_GPUS = "CUDA_VISIBLE_DEVICES"
 # The beginnings of the environment variables that are set for each process.
 PROCESS_VARIABLES = VISIBLE_GPUS, "HIP_VISIBLE", "ROCR_VISIBLE", "RAY_", "OMP_NUM_THREADS"
@@ -167,7 +166,7 @@ class ScriptState:
         doubts = _list_reasons(restorer.failures | restorer.missing | unsent)
         return Restored(value, warnings, doubts, replaced)
 
-    def call(self, function: Callable[..., T], *arguments: object) -> tuple[T, list[str]]:
+    def call[T](self, function: Callable[..., T], *arguments: object) -> tuple[T, list[str]]:
         """Call a function in the script's state. Each process restores the variables only once.
 
         Returns:

@@ -22,9 +22,7 @@ import re
 import textwrap
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Annotated, Any, TypeVar, cast, get_args, get_type_hints
-
-F = TypeVar("F", bound=Callable[..., Any])
+from typing import Annotated, Any, cast, get_args, get_type_hints
 
 ARGS_SECTION = re.compile(r"^Args:(\n    .*)+", re.MULTILINE)
 DOCSTRING_WIDTH = 96
@@ -38,7 +36,7 @@ class Default:
     description: str = ""
 
 
-def expand_options(function: F, positional: bool = False) -> F:
+def expand_options[F: Callable[..., Any]](function: F, positional: bool = False) -> F:
     """Replace ``**options`` in a function's signature by the keys of their ``TypedDict``.
 
     The function receives all of them, with the defaults filled in.

@@ -791,7 +791,7 @@ def relax_capture_mode(extension: str, is_hip: bool) -> None:
         name = f"{prefix}ThreadExchangeStreamCaptureMode"
         try:
             exchange_mode = getattr(ctypes.CDLL(library), name)
-        except (OSError, AttributeError):
+        except OSError, AttributeError:
             continue
         if status := exchange_mode(ctypes.byref(ctypes.c_int(RELAXED_CAPTURE_MODE))):
             raise OSError(f"{name} has failed with error {status}")
@@ -889,7 +889,7 @@ def _read_tcp_info(connection: socket.socket, fields: struct.Struct) -> tuple[in
         return fields.unpack(
             connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, fields.size)
         )
-    except (OSError, struct.error):  # not TCP, or an old kernel
+    except OSError, struct.error:  # not TCP, or an old kernel
         return None
 
 

@@ -15,18 +15,18 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import cache
 from types import ModuleType
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.core.array_types import Array, ArrayT
+from offbeat.core.array_types import Array
 
 if TYPE_CHECKING:
-    import torch
-    from typing_extensions import TypeIs
+    from typing import TypeIs
 
-T = TypeVar("T")
+    import torch
+
 
 BLOCK = 8192  # entries; BLAS would use threads for a longer dot product, which is slower here
 PIECE = 2**15  # entries per piece, so that temporaries stay in the CPU cache
@@ -59,7 +59,7 @@ def dtype_of(x: Array) -> np.dtype:
     return np.dtype(str(x.dtype).removeprefix("torch.")) if is_tensor(x) else x.dtype
 
 
-def concatenate(parts: Sequence[ArrayT]) -> ArrayT:
+def concatenate[ArrayT: Array](parts: Sequence[ArrayT]) -> ArrayT:
     """Concatenate arrays, or tensors, along their first axis."""
     return get_namespace(parts[0]).concatenate(parts)
 
@@ -82,7 +82,7 @@ def has_float64(device: torch.device) -> bool:
 
     try:
         torch.ones(1, dtype=torch.float64, device=device).sum()
-    except (TypeError, NotImplementedError):
+    except TypeError, NotImplementedError:
         return False
     except RuntimeError as error:
         if "fp64" not in str(error):  # another fault, such as a full device
@@ -184,7 +184,7 @@ def copy_tensors(pairs: Iterable[tuple[torch.Tensor, torch.Tensor]]) -> None:
         torch._foreach_copy_([target for target, _ in group], [source for _, source in group])
 
 
-def cache_device_constants(make: Callable[..., T]) -> Callable[..., T]:
+def cache_device_constants[T](make: Callable[..., T]) -> Callable[..., T]:
     """Cache the tensors that ``make`` returns in each thread, which may have its own stream."""
     own = threading.local()
 

@@ -6,9 +6,8 @@ from collections.abc import Callable
 from functools import partial, reduce
 from importlib import import_module
 from types import ModuleType
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
-T = TypeVar("T")
 TorchSettings = dict[str, Any]
 """Plain values by name, in the order in which they must be set. Empty without torch."""
 
@@ -100,7 +99,7 @@ def _get_value(torch: ModuleType, name: str) -> Any:
     """Return a setting; None if this torch lacks it, or a newer setting has replaced it."""
     try:
         return SETTINGS[name].get(torch)
-    except (AttributeError, RuntimeError):
+    except AttributeError, RuntimeError:
         return None
 
 
@@ -130,7 +129,7 @@ def apply_torch_settings(settings: TorchSettings) -> None:
             SETTINGS[name].set(torch, value)
 
 
-def call_with_torch_settings(
+def call_with_torch_settings[T](
     settings: TorchSettings, function: Callable[..., T], *arguments: Any
 ) -> T:
     """Call a function under ``settings``, which also hold afterwards, whatever it has imported."""

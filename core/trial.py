@@ -20,14 +20,12 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from copy import copy, deepcopy
 from enum import Enum, auto
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.core.instances import NOT_COPYABLE
-
-T = TypeVar("T")
 
 CONTAINERS = (list, dict, set, deque, np.ndarray)
 ROWS = 3
@@ -225,7 +223,7 @@ def advance_counters(holder: object, before: dict[str, float]) -> None:
             vars(holder)[name] = type(vars(holder)[name])(LATE_STEP - 2)
 
 
-class Verdicts(Generic[T]):
+class Verdicts[T]:
     """What trials have found, by object.
 
     Nothing is stored on the object itself, whose attributes identify a run.

@@ -3,13 +3,12 @@
 import socket
 import time
 from collections.abc import Sequence
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from offbeat.core.system import limit_unsent_bytes
 
 __all__: list[str] = []
 
-T = TypeVar("T")
 
 STREAM_S = 1.5
 STREAM_ROUND_TRIPS = 20  # in addition, since TCP needs several to open its window
@@ -33,7 +32,7 @@ class MeasuredLink(NamedTuple):
     bandwidth: float | None
 
 
-def choose_targets(hosts: Sequence[T], index: int) -> list[T]:
+def choose_targets[T](hosts: Sequence[T], index: int) -> list[T]:
     """Return the hosts to which the host at ``index`` measures its bandwidth.
 
     >>> choose_targets("abc", 1), choose_targets(range(17), 0)
@@ -58,7 +57,7 @@ def send_stream(address: tuple[str, int], round_trip_s: float) -> float | None:
             while part := connection.recv(64):
                 reply += part
         return float(reply.rpartition(b"\n")[2])  # it follows the greeting
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
 
 

@@ -4,7 +4,7 @@ import shlex
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from pathlib import Path
-from typing import Annotated, Any, TypedDict, TypeVar, Unpack
+from typing import Annotated, Any, TypedDict, Unpack
 
 import typer
 from rich.console import Console
@@ -117,7 +117,6 @@ NEXT = {  # the commands that a user runs next, in the recipe's folder
     "ssh": "./launch.sh keys && ./launch.sh push && ./launch.sh start",
 }
 COLOURS = {"good": "green", "note": "yellow", "wrong": "bold red"}
-Command = TypeVar("Command", bound=Callable[..., None])
 
 
 class OutputOptions(TypedDict, total=False):
@@ -196,7 +195,7 @@ class KubeRayOptions(OutputOptions, ExperimentOptions, ServerMemoryOption, total
     token_auth: Annotated[TokenAuth, Default(True)]
 
 
-def _add_recipe(command: Command) -> Command:
+def _add_recipe[Command: Callable[..., None]](command: Command) -> Command:
     """Add a subcommand of ``offbeat deploy``, with a flag for each of its ``**options``."""
     return deploy.command()(expand_options(command, positional=True))
 

@@ -243,7 +243,7 @@ def _wait_for_listener(process: subprocess.Popen[bytes]) -> list[Finding] | None
         if reply := _find_reply(line.decode(errors="replace"), r'\[\]|\[\{"host".*'):
             try:
                 return [Finding(**finding) for finding in json.loads(reply)]
-            except (ValueError, TypeError):
+            except ValueError, TypeError:
                 break
     return None
 

@@ -230,7 +230,7 @@ def as_run(file: Path, overrides: Sequence[str] = ()) -> tuple[str, list[Experim
     try:
         table = read_toml(file)
         apply_overrides(table, {}, overrides)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return "virtual", read(file, None, overrides)  # which raises the proper error
     given = table.get("engine", "virtual")
     named = str(given.get("name") if isinstance(given, Mapping) else given).partition("(")[0]

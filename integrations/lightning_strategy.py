@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 from unittest.mock import patch
 
 import torch
@@ -43,7 +43,6 @@ except ImportError:  # the class reports it when it is used
 
 RANKS_KEY = "offbeat_ranks"
 MEAN_HOOKS = ("on_train_epoch_end", "on_train_end", "on_save_checkpoint")  # they see the mean model
-State = TypeVar("State")
 
 
 class DistributedStrategy(DDPStrategy):
@@ -471,7 +470,7 @@ def _list_tensors(module: torch.nn.Module) -> list[torch.Tensor]:
     return [tensor.data for tensor in (*module.parameters(), *module.buffers())]
 
 
-def _copy_to_host(state: State) -> State:
+def _copy_to_host[State](state: State) -> State:
     """Return nested containers with copies of their tensors in host memory."""
     from lightning_utilities import apply_to_collection
 

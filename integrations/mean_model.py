@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -17,10 +17,9 @@ __all__: list[str] = []
 
 SAMPLED_ENTRIES = 512  # of each tensor, to notice that a hook has changed it
 ROUNDING = 1e-5  # of its largest entry; merging an adapter and taking it out again is no change
-Value = TypeVar("Value")
 
 
-def gather_objects(own: Value) -> list[Value]:
+def gather_objects[Value](own: Value) -> list[Value]:
     """Return the value of each rank. Every rank must call it."""
     values: list[Any] = [None] * dist.get_world_size()
     dist.all_gather_object(values, own, group=open_host_group())

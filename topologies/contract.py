@@ -3,7 +3,7 @@
 import inspect
 from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache, wraps
-from typing import Any, TypeVar
+from typing import Any
 
 import networkx as nx
 import numpy as np
@@ -19,7 +19,6 @@ from offbeat.topologies.sizes import check_size
 
 __all__ = ["Topology", "finished", "graph_of"]
 
-T = TypeVar("T")
 MAX_CACHED_ROUNDS = 64  # matrices cached for a periodic sequence; otherwise only the latest is
 
 
@@ -161,7 +160,7 @@ class Topology:
         reordered.title = self.title
         return reordered
 
-    def seated(self, hosts: Mapping[str, T]) -> list[T]:
+    def seated[T](self, hosts: Mapping[str, T]) -> list[T]:
         """Match nodes to hosts, and return the value of each node's host.
 
         They are matched by name, ignoring case. If the nodes have no names or numeric ones, or

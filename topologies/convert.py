@@ -4,7 +4,7 @@ import math
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from functools import partial, wraps
 from os import PathLike
-from typing import Any, TypeAlias
+from typing import Any
 
 import networkx as nx
 import numpy as np
@@ -33,8 +33,8 @@ from offbeat.topologies.weights import (
 
 __all__ = ["from_matrix", "from_networkx"]
 
-Round: TypeAlias = nx.Graph | NDArray | sparse.sparray | Topology
-TopologyLike: TypeAlias = Round | Sequence[Round] | Callable[[int], Round]
+type Round = nx.Graph | NDArray | sparse.sparray | Topology
+type TopologyLike = Round | Sequence[Round] | Callable[[int], Round]
 
 REPEATED_ROUNDS = 4  # of a function, computed twice to see that it depends on the round alone
 ROUND_TYPES = "a networkx graph, a mixing matrix or a Topology"
@@ -145,7 +145,7 @@ def as_topology(given: object, workers: int | None = None) -> object:
         return given
     try:
         array = np.array(rows, float)
-    except (TypeError, ValueError):  # rows of several lengths, or of text
+    except TypeError, ValueError:  # rows of several lengths, or of text
         raise ConfigError("topology: a mixing matrix must be n rows of n numbers") from None
     return _from_list(list(array), None, False) if array.ndim == 3 else from_matrix(array)
 

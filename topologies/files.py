@@ -290,7 +290,7 @@ def _split_attributes(text: str) -> tuple[str, list[dict[str, object]]]:
         return text, []
     try:
         attributes = [dict(ast.literal_eval(match[2] if match else "")) for match in matches]
-    except (ValueError, SyntaxError, TypeError, RecursionError, MemoryError):
+    except ValueError, SyntaxError, TypeError, RecursionError, MemoryError:
         raise ConfigError(
             f"has {{...}} that are not attributes of every edge; {EXPECTED_FORMATS}"
         ) from None

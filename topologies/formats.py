@@ -8,7 +8,7 @@ import json
 import re
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 from xml.etree import ElementTree
 
 import networkx as nx
@@ -32,7 +32,7 @@ EXPECTED_FORMATS = (
 )
 MAX_NODES = 10_000_000  # that a Matrix Market header may declare
 # A graph, or a mixing matrix and the names of its nodes.
-GraphOrMatrix: TypeAlias = nx.Graph | tuple[NDArray | sparse.sparray, list[str] | None]
+type GraphOrMatrix = nx.Graph | tuple[NDArray | sparse.sparray, list[str] | None]
 
 
 def _drop_unit_weights(graph: nx.Graph) -> nx.Graph:

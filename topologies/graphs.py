@@ -6,7 +6,7 @@ and ``weights``: the name of a rule for the mixing weights, or a matrix.
 
 import math
 from collections.abc import Callable, Iterable
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 import networkx as nx
 import numpy as np
@@ -53,7 +53,6 @@ MAX_NETWORKX_NODES = (
     10_000  # above this many nodes, networkx needs seconds to minutes for a regular graph
 )
 
-T = TypeVar("T")
 Probability = Annotated[float, Field(ge=0, le=1)]
 
 
@@ -345,7 +344,7 @@ def _draw_connected(
     return from_networkx(_redraw(attempt, name, seed), weights)
 
 
-def _redraw(attempt: Callable[[np.random.Generator], T | None], name: str, seed: int) -> T:
+def _redraw[T](attempt: Callable[[np.random.Generator], T | None], name: str, seed: int) -> T:
     for index in range(MAX_DRAWS):
         if (graph := attempt(rng(seed, name, index=index))) is not None:
             return graph

@@ -7,7 +7,7 @@ import math
 from collections.abc import Callable, Sequence
 from functools import cached_property
 from numbers import Real
-from typing import Any, TypeAlias
+from typing import Any
 
 import networkx as nx
 import numpy as np
@@ -43,7 +43,7 @@ ROUNDING = 1e-5  # by which sums may miss 1 because weights are float32, or prin
 MAX_SCALINGS = 10_000  # Sinkhorn iterations that remove such an error
 MAX_LISTED = 5  # components, and nodes of each, that an error message lists
 
-Weights: TypeAlias = str | np.ndarray | sparse.sparray  # the spec string of a rule, or a matrix
+type Weights = str | np.ndarray | sparse.sparray  # the spec string of a rule, or a matrix
 
 
 class Parallel(tuple):

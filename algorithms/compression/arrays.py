@@ -8,7 +8,7 @@ import numpy as np
 from numpy.typing import DTypeLike, NDArray
 
 from offbeat.algorithms.compression.coding import CHUNK
-from offbeat.core.array_types import Array, ArrayT
+from offbeat.core.array_types import Array
 from offbeat.core.tensors import (
     choose_device_piece,
     dtype_of,
@@ -51,25 +51,25 @@ def _get_torch_dtype(x: "torch.Tensor", dtype: DTypeLike) -> "torch.dtype":
     return found
 
 
-def allocate_like(x: ArrayT, shape: Sequence[int], dtype: DTypeLike) -> ArrayT:
+def allocate_like[ArrayT: Array](x: ArrayT, shape: Sequence[int], dtype: DTypeLike) -> ArrayT:
     """Return an uninitialised array, or a tensor on the device of ``x`` if that is one."""
     if is_tensor(x):
         return typing.cast(ArrayT, x.new_empty(tuple(shape), dtype=_get_torch_dtype(x, dtype)))
     return typing.cast(ArrayT, np.empty(shape, dtype))
 
 
-def move_like(x: ArrayT, array: NDArray) -> ArrayT:
+def move_like[ArrayT: Array](x: ArrayT, array: NDArray) -> ArrayT:
     """Return ``array``, on the device of ``x`` if that is a tensor. It may share memory."""
     return typing.cast(ArrayT, to_device(array, x.device) if is_tensor(x) else array)
 
 
-def cast(x: ArrayT, dtype: DTypeLike) -> ArrayT:
+def cast[ArrayT: Array](x: ArrayT, dtype: DTypeLike) -> ArrayT:
     """Return a copy of ``x`` converted to ``dtype``."""
     converted = x.to(_get_torch_dtype(x, dtype), copy=True) if is_tensor(x) else x.astype(dtype)
     return typing.cast(ArrayT, converted)
 
 
-def view_as(x: ArrayT, dtype: DTypeLike) -> ArrayT:
+def view_as[ArrayT: Array](x: ArrayT, dtype: DTypeLike) -> ArrayT:
     """Return the bits of ``x`` as numbers of ``dtype``."""
     view = x.view(_get_torch_dtype(x, dtype)) if is_tensor(x) else x.view(dtype)
     return typing.cast(ArrayT, view)
@@ -101,7 +101,7 @@ def sum_squares(x: Array) -> NDArray:
     return to_numpy(get_namespace(x).linalg.vecdot(x, x) if is_tensor(x) else np.vecdot(x, x))
 
 
-def scale_by_powers_of_two(x: ArrayT, exponent: NDArray) -> ArrayT:
+def scale_by_powers_of_two[ArrayT: Array](x: ArrayT, exponent: NDArray) -> ArrayT:
     """Return each row of ``x [n, d]`` times 2^``exponent [n]``, as NumPy's ``ldexp`` does.
 
     On a device, either ``x`` or the result must be within the range of float16.

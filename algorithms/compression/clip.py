@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 
 from offbeat.algorithms.compression.contract import COMPRESSORS, PURE, Compressor, Message, overflow
 from offbeat.algorithms.compression.identity import Dense
-from offbeat.core.array_types import ArrayT
+from offbeat.core.array_types import Array
 from offbeat.core.registry import Positive
 from offbeat.core.tensors import get_namespace
 
@@ -31,7 +31,7 @@ class NormClip(Compressor):
         return Dense(clipped(x, self.t))
 
 
-def clipped(x: ArrayT, t: float) -> ArrayT:
+def clipped[ArrayT: Array](x: ArrayT, t: float) -> ArrayT:
     """Return ``x [..., d]``, an array or a tensor, with each row clipped to norm ``t``.
 
     >>> clipped(np.array([[3.0, 4.0], [0.0, 0.0]]), 1.0).tolist()

@@ -23,7 +23,7 @@ from offbeat.algorithms.compression.contract import (
     nest,
     nested,
 )
-from offbeat.core.array_types import Array, ArrayT, as_declared
+from offbeat.core.array_types import Array, as_declared
 from offbeat.core.errors import PeerError
 
 __all__ = ["layerwise"]
@@ -59,7 +59,7 @@ class Concatenated(Joined, Coded):
         return cls(parts)
 
 
-def split_tensors(row: ArrayT, shapes: Shapes) -> list[ArrayT]:
+def split_tensors[ArrayT: Array](row: ArrayT, shapes: Shapes) -> list[ArrayT]:
     """Return views ``[1, size]`` of the tensors in ``row [d]``."""
     ends = accumulate(map(math.prod, shapes), initial=0)
     return [cast(ArrayT, row[None, first:end]) for first, end in pairwise(ends)]

@@ -22,7 +22,7 @@ from typing import Literal, cast
 from offbeat.algorithms.base import ALGORITHMS
 from offbeat.algorithms.compression.contract import Compressor
 from offbeat.algorithms.gossip.allreduce import AllReduceSGD
-from offbeat.core.array_types import ArrayT, as_declared
+from offbeat.core.array_types import Array, as_declared
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import Fraction, NonNegativeInt, Positive
 
@@ -58,7 +58,7 @@ class AsyncAllReduce(AllReduceSGD):
         """Return whether to step on that many ``gradients``, of which some are ``stale``."""
         return 2 * gradients >= nodes and 2 * stale <= gradients
 
-    def extrapolate(self, x: ArrayT, previous: ArrayT) -> ArrayT:
+    def extrapolate[ArrayT: Array](self, x: ArrayT, previous: ArrayT) -> ArrayT:
         """Return where to compute a gradient with overlap, given the last two models."""
         step = as_declared(x) - as_declared(previous)
         return cast(ArrayT, as_declared(x) + LOOK_AHEAD * step)

@@ -43,7 +43,7 @@ from scipy import sparse
 
 from offbeat.algorithms.base import OptimizerUse, completed
 from offbeat.algorithms.compression.contract import Compressor, error_of, is_identity, made
-from offbeat.core.array_types import Array, ArrayT
+from offbeat.core.array_types import Array
 from offbeat.core.capabilities import Capabilities, get_declared
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import Spec
@@ -173,7 +173,7 @@ class MeanStepper(Protocol):
     def init_state(self, x: Array) -> dict[str, Any]:
         """Return the state of a new optimiser."""
 
-    def step_in_place(
+    def step_in_place[ArrayT: Array](
         self,
         x: ArrayT,
         gradient: ArrayT,

@@ -5,13 +5,13 @@ from typing import cast
 
 from numpy.typing import NDArray
 
-from offbeat.core.array_types import ArrayT
+from offbeat.core.array_types import Array
 from offbeat.core.tensors import apply_in_pieces, is_tensor
 
 __all__: list[str] = []
 
 
-def divide(vector: ArrayT, number: float) -> ArrayT:
+def divide[ArrayT: Array](vector: ArrayT, number: float) -> ArrayT:
     """Return ``vector / number``. With a number on the host, CUDA multiplies by its reciprocal."""
     divisor = vector.new_full((), number) if is_tensor(vector) else number
     return cast(ArrayT, vector / divisor)

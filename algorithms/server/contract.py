@@ -8,7 +8,7 @@ import logging
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
@@ -23,8 +23,6 @@ if TYPE_CHECKING:
     from offbeat.algorithms.server.neurons import NeuronLayout
 
 __all__ = ["Algorithm", "Server", "Update", "of_local_steps"]
-
-M = TypeVar("M", bound="Algorithm")
 
 
 class Update(Protocol):
@@ -328,7 +326,7 @@ def find_smoothness(
     return smooth
 
 
-def of_local_steps(method: M) -> M:
+def of_local_steps[M: "Algorithm"](method: M) -> M:
     """Restrict ``method`` to update rules that take local steps, and return it."""
     method.compatible_work = LOCAL
     return method

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
-from typing import IO, Final, Literal, NamedTuple, TypeVar, cast
+from typing import IO, Final, Literal, NamedTuple, cast
 
 from offbeat.core import system
 from offbeat.core.errors import OffbeatError, StorageError
@@ -24,7 +24,6 @@ from offbeat.deploy.remote.working_copy import HostListing, parse_listing
 
 __all__: list[str] = []
 
-T = TypeVar("T")
 
 NodeStatus = Literal["running", "closed", "dead", "missing", "unreachable"]
 RUNNING: Final = "running"
@@ -59,7 +58,7 @@ class LogPart(NamedTuple):
     data: bytes = b""
 
 
-def map_nodes(function: Callable[[str], T], nodes: Iterable[str]) -> dict[str, T]:
+def map_nodes[T](function: Callable[[str], T], nodes: Iterable[str]) -> dict[str, T]:
     """Call a function for several nodes at a time, and return its results by node."""
     nodes = list(nodes)
     with ThreadPoolExecutor(MAX_LOGINS) as pool:

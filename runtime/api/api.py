@@ -776,7 +776,7 @@ def _is_summarized(folder: Path, engine: Loop, reason: str) -> bool:
         return False
     try:
         summary = parse_json((folder / "summary.json").read_bytes(), folder)
-    except (OSError, ValueError):  # it was killed before the summary, or while writing it
+    except OSError, ValueError:  # it was killed before the summary, or while writing it
         return False
     ended = summary.get("reason"), summary.get("step"), summary.get("gradients")
     return ended == (reason, engine.step, engine.gradients)

@@ -166,7 +166,7 @@ def place_nodes(topology: Topology, k: int = 0) -> NDArray:
     for node in range(topology.n):
         try:
             position = np.array(graph.nodes[node].get("pos"), float)
-        except (TypeError, ValueError):  # a user's graph may use "pos" for something else
+        except TypeError, ValueError:  # a user's graph may use "pos" for something else
             continue
         if position.shape == (2,):
             positions[node] = position

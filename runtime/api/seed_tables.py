@@ -7,15 +7,13 @@ import re
 import statistics
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from offbeat.core.errors import ConfigError, StorageError, suggest_name
 from offbeat.core.names import replace_unprintable
 from offbeat.core.tables import NUMBER
 from offbeat.runtime.api.seed_groups import Comparison, SeedGroup
 from offbeat.runtime.experiment import metrics
-
-T = TypeVar("T")
 
 FORMATS = {"csv": "csv", "md": "markdown", "markdown": "markdown", "tex": "latex", "latex": "latex"}
 DEFAULT_COLUMNS = ("loss", "accuracy", "perplexity", *metrics.TEST_METRICS)
@@ -104,7 +102,7 @@ def _list_setting_keys(comparison: Comparison) -> list[str]:
     return list(dict.fromkeys(key for group in comparison.groups for key in group.setting))
 
 
-def disarm_formula(cell: T) -> T | str:
+def disarm_formula[T](cell: T) -> T | str:
     """Put an apostrophe before text that a spreadsheet would evaluate."""
     if isinstance(cell, str) and FORMULA.match(cell) and not NUMBER.fullmatch(cell):
         return f"'{cell}"

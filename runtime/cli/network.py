@@ -49,7 +49,7 @@ def read_zmq_engine(file: Path) -> dict[str, Any]:
     """Return the engine table of an experiment file if that engine is ZeroMQ; else empty."""
     try:
         engine = load_toml(file).get("engine", "")
-    except (OSError, ValueError):  # reported when the experiment is read
+    except OSError, ValueError:  # reported when the experiment is read
         return {}
     try:
         spec = make_part(ENGINES, engine).spec if engine else None

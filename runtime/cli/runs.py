@@ -98,7 +98,7 @@ def list_compared_runs(folder: Path) -> list[Path]:
         return [
             folder / line for line in (folder / "runs.txt").read_text(encoding="utf-8").splitlines()
         ]
-    except (OSError, UnicodeDecodeError):
+    except OSError, UnicodeDecodeError:
         return []
 
 

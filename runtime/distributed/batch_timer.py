@@ -3,11 +3,9 @@
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from torch.optim.optimizer import register_optimizer_step_post_hook
-
-T = TypeVar("T")
 
 
 class ShareTime(NamedTuple):
@@ -69,7 +67,7 @@ class BatchTimer:
             self._wait_for_device()
             self._lap_start_s = time.perf_counter() - elapsed_s
 
-    def finish_before_step(self, closure: Callable[[], T] | None) -> Callable[[], T] | None:
+    def finish_before_step[T](self, closure: Callable[[], T] | None) -> Callable[[], T] | None:
         """Return the closure, since real time needs no pause."""
         return closure
 

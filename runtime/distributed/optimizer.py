@@ -6,7 +6,7 @@ import operator
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, NoReturn, Self, SupportsIndex, TypeVar, cast, overload
+from typing import Any, NoReturn, Self, SupportsIndex, cast, overload
 
 import torch
 import torch.distributed as dist
@@ -38,7 +38,6 @@ from offbeat.topologies.convert import TopologyLike
 
 _numbers = itertools.count()  # of the wrappers
 
-Batch = TypeVar("Batch")
 BatchSource = Iterable[Batch] | Callable[[], Batch]
 
 
@@ -234,12 +233,14 @@ class DistributedOptimizer(Optimizer):
     # -- The loop --------------------------------------------------------------------------------
 
     @overload
-    def batches(
+    def batches[Batch](
         self, loader: BatchSource[Batch], *, accumulate: None = None
     ) -> Iterator[Batch]: ...
     @overload
-    def batches(self, loader: BatchSource[Batch], *, accumulate: int) -> Iterator[list[Batch]]: ...
-    def batches(
+    def batches[Batch](
+        self, loader: BatchSource[Batch], *, accumulate: int
+    ) -> Iterator[list[Batch]]: ...
+    def batches[Batch](
         self, loader: BatchSource[Batch], *, accumulate: int | None = None
     ) -> Iterator[Any]:
         """Yield this rank's share of the run's next step. Every rank must call it in every step.
@@ -478,7 +479,7 @@ class DistributedOptimizer(Optimizer):
         """
         return self._get_counting_replica().loop.read_stats()
 
-    def epoch(
+    def epoch[Batch](
         self,
         loader: Iterable[Batch],
         *,

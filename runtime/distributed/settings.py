@@ -611,7 +611,7 @@ def _describe_object(method: object) -> str:
     for name, value in sorted(vars(method).items()):
         try:
             digests[name] = hash_state(value)
-        except (ConfigError, RecursionError):  # such as a random generator
+        except ConfigError, RecursionError:  # such as a random generator
             digests[name] = type(value).__name__
     return f"{type(method).__name__} with settings {_digest(repr(digests).encode())}"
 

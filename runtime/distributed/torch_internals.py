@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
 from functools import cache, partial, wraps
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -16,8 +16,6 @@ from torch.nn.utils import clip_grad
 from torch.utils._pytree import tree_leaves, tree_map_only
 from torch.utils.data import DataLoader, dataloader
 from torch.utils.data._utils import signal_handling, worker
-
-T = TypeVar("T")
 
 _set_worker_signal_handlers = signal_handling._set_worker_signal_handlers
 _worker_loop = worker._worker_loop
@@ -126,7 +124,7 @@ def list_tensors(tree: object) -> list[Tensor]:
     return [leaf for leaf in tree_leaves(tree) if isinstance(leaf, Tensor)]
 
 
-def map_leaves(kind: type, function: Callable[[Any], object], tree: T) -> T:
+def map_leaves[T](kind: type, function: Callable[[Any], object], tree: T) -> T:
     """Return a copy of nested containers, with ``function`` applied to the values of a ``kind``."""
     return tree_map_only(kind, function, tree)
 

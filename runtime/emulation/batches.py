@@ -10,14 +10,12 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from enum import Enum, auto
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from offbeat.runtime.allreduce.buckets import BUCKET_BYTES
 from offbeat.runtime.emulation.protocol import Report, to_s
 from offbeat.runtime.emulation.turns import ScriptTurns
 from offbeat.workers.fleet.speeds import Clock
-
-T = TypeVar("T")
 
 BACKWARD_SHARE = 2 / 3  # of a batch's time
 TIMED_SHARES = 5
@@ -111,7 +109,7 @@ class BatchPacer(ABC):
     def add_updates(self, count: int) -> None:
         """Wait until the script would have applied so many gradients or means that have arrived."""
 
-    def finish_before_step(self, closure: Callable[[], T] | None) -> Callable[[], T] | None:
+    def finish_before_step[T](self, closure: Callable[[], T] | None) -> Callable[[], T] | None:
         """Finish the work now, or return a ``closure`` that does so after it has computed."""
         if closure is None:
             self.finish_work()

@@ -9,11 +9,8 @@ All times are whole nanoseconds, so that equal times compare equal however they 
 import math
 import socket
 import struct
-from typing import Generic, TypeVar
 
 import msgspec
-
-T = TypeVar("T")
 
 SOCKET = "hub"  # in the emulation's folder
 NEVER_NS = 2**63 - 1
@@ -147,7 +144,7 @@ FromHub = Welcome | Turn
 FromMachine = Hello | Report | TurnRequest
 
 
-class Connection(Generic[T]):
+class Connection[T]:
     """One end of a stream ``socket``, whose other end sends what the ``decoder`` reads."""
 
     def __init__(self, stream: socket.socket, decoder: "msgspec.msgpack.Decoder[T]") -> None:

@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping
 from numbers import Integral
-from typing import Any, TypeVar
+from typing import Any
 
 from offbeat.algorithms.base import completed, find_default_work, get_method_name
 from offbeat.algorithms.gossip import Gossip
@@ -24,7 +24,6 @@ from offbeat.workers.tasks.torch.execution import Execution
 from offbeat.workers.work.contract import WORK, Work, list_missing_members
 from offbeat.workers.work.optimizers.torch_optim import OptimizerFactory
 
-T = TypeVar("T")
 # An object counts as a component of a kind if it has one of these attributes.
 IDENTIFYING_ATTRIBUTES = {
     "task": ("gradient",),
@@ -203,7 +202,7 @@ def make_fleet(given: object) -> Fleet:
     raise ConfigError(f"{given!r} is not a fleet; pass a spec string, a table, a number or a Fleet")
 
 
-def make_settings(kind: type[T], given: object) -> T:
+def make_settings[T](kind: type[T], given: object) -> T:
     """Build settings of the class ``kind`` from a table; an instance is returned unchanged."""
     if isinstance(given, kind):
         return given

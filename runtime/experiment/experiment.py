@@ -20,7 +20,6 @@ from offbeat.core.state import hash_state
 from offbeat.runtime.experiment import checks, files, metrics, momentum, training
 from offbeat.runtime.experiment.checks import MODES
 from offbeat.runtime.experiment.components import (
-    T,
     complete_topology,
     component_to_table,
     component_to_value,
@@ -173,7 +172,7 @@ class Experiment(ExperimentFields):
             self._set("worker_names", sites.names)
             self.notes.extend(sites.notes)
 
-    def seat_hosts(self, hosts: Mapping[str, T]) -> list[T]:
+    def seat_hosts[T](self, hosts: Mapping[str, T]) -> list[T]:
         """Return the values of ``hosts`` in the order of the workers: by name, else as listed.
 
         Raises:

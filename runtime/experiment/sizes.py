@@ -55,7 +55,7 @@ def check_task_size(given: object, defaults: Options) -> None:
     valid = isinstance(widths, list) and all(type(width) is int for width in widths)
     try:
         nbytes = TASK_BYTES[name](sizes | ({"hidden": widths} if valid else {}))
-    except (KeyError, TypeError):  # no estimate, or options of the wrong type
+    except KeyError, TypeError:  # no estimate, or options of the wrong type
         return
     shown = (f"{key}={value}" for key, value in options.items() if key in (*sizes, "hidden"))
     check_memory(setting, f"its arrays for {', '.join(shown)}", nbytes)

@@ -5,7 +5,7 @@ from contextlib import suppress
 from copy import copy
 from dataclasses import replace
 from inspect import signature
-from typing import TYPE_CHECKING, Any, TypeGuard, TypeVar
+from typing import TYPE_CHECKING, Any, TypeGuard
 
 from offbeat.algorithms.base import ALGORITHMS, OptimizerUse, find_default_work, get_method_name
 from offbeat.algorithms.gossip import Gossip
@@ -27,8 +27,6 @@ if TYPE_CHECKING:
     from offbeat.algorithms.gossip.async_diloco import OuterRounds
     from offbeat.algorithms.server.nesterov_auto import AutoDelayed, CorrectedDelayed
 
-Rule = TypeVar("Rule", Stop, Evaluate)
-Method = TypeVar("Method", bound=Algorithm | Gossip)
 STEPPED_BY_METHOD = ("mean", "tracked", "server")  # with these uses, workers compute only gradients
 WITHOUT_CORRECTION = 'If their data are alike, use "delayed-nesterov-auto(correct_drift=false)".'
 DRIFT_NEEDS_GRADIENT = (
@@ -61,7 +59,7 @@ def is_modified(method: Algorithm | Gossip) -> bool:
     return False
 
 
-def fit_bare_name(method: Method) -> Method:
+def fit_bare_name[Method: Algorithm | Gossip](method: Method) -> Method:
     """Return the method for a run with a torch optimiser: a bare name gets its preset's rules."""
     has_bare_name = method.spec is not None and is_bare(method.spec) and is_builtin(method)
     if not has_bare_name or is_modified(method):
@@ -240,7 +238,9 @@ def count_epoch_gradients(task: Task, work: Work, setting: str) -> float:
     return gradients
 
 
-def convert_epochs(rule: Rule, task: Task, work: Work, round_gradients: int | None) -> Rule:
+def convert_epochs[Rule: (Stop, Evaluate)](
+    rule: Rule, task: Task, work: Work, round_gradients: int | None
+) -> Rule:
     """Return a ``Stop`` or an ``Evaluate`` that counts gradients or rounds instead of epochs.
 
     Args:

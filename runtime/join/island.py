@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
-from typing import TYPE_CHECKING, NoReturn, TypeVar, cast
+from typing import TYPE_CHECKING, NoReturn, cast
 
 from numpy.typing import NDArray
 
@@ -22,7 +22,6 @@ if TYPE_CHECKING:
     from torch import nn
     from torch.distributed import ProcessGroup
 
-T = TypeVar("T")
 CONTINUE, OVER, SUPERSEDED, RAISED = range(4)  # what the leader broadcasts after each step
 
 
@@ -107,7 +106,7 @@ class Island(Source):
         if self._inner is not None:
             self._inner.start()
 
-    def _ask_leader(self, query: Callable[[Source], T]) -> T:
+    def _ask_leader[T](self, query: Callable[[Source], T]) -> T:
         """Call ``query`` on the leader's source; return its result, or raise, in all processes."""
         if self._inner is None:
             outcome = self._group.broadcast()

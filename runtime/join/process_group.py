@@ -9,7 +9,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
-from typing import TYPE_CHECKING, TypeVar, cast
+from typing import TYPE_CHECKING, cast
 from weakref import WeakKeyDictionary
 
 from offbeat.core.errors import ComputeError, OffbeatError, is_raised_by_script
@@ -20,7 +20,6 @@ if TYPE_CHECKING:
     from torch import Tensor
     from torch.distributed import ProcessGroup
 
-T = TypeVar("T")
 ACTIVE, LEFT, FAILED = range(3)  # the status of a process
 MEET_S = 600.0  # for all processes to reach ``offbeat.join``
 PARTING_S = 30.0  # between the first and the last process leaving; also for a stuck loop to exit
@@ -125,13 +124,13 @@ class ProcessGroupMonitor:
         self.copy(tensor)
         return int(tensor)
 
-    def all_gather(self, value: T) -> list[T]:
+    def all_gather[T](self, value: T) -> list[T]:
         """Return the values of all processes, by rank."""
         values = [value] * self.size
         self._call(self._dist.all_gather_object, values, value, group=self._control_group)
         return values
 
-    def call_collectively(self, function: Callable[[], T]) -> T:
+    def call_collectively[T](self, function: Callable[[], T]) -> T:
         """Call ``function`` in all processes and return its result; if any raises, all do."""
         result = None
         error = None

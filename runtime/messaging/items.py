@@ -1,7 +1,7 @@
 """The items of gossip messages, one per channel: how they are compressed, sent and validated."""
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias, overload
+from typing import TYPE_CHECKING, Any, NamedTuple, overload
 
 import numpy as np
 from numpy.typing import NDArray
@@ -51,7 +51,7 @@ class CodedVector:
         return len(self.frame) if self.message is None else int(self.message.nbytes)
 
 
-OutgoingItem: TypeAlias = "Item | Array | CodedVector"
+type OutgoingItem = Item | Array | CodedVector
 """An item before it is encoded."""
 
 

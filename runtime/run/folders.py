@@ -34,7 +34,7 @@ def check_complete(path: Path) -> None:
         table = load_toml(path)
         read_format(path, table, "run folder", RUN_FORMAT)  # a later release may end it otherwise
         ends = table["record"].keys() | {text[-1:]}
-    except (OSError, ValueError, KeyError, AttributeError):
+    except OSError, ValueError, KeyError, AttributeError:
         ends = set()
     if not {"\n", LAST_KEY} <= ends:
         if TRAINING_LOOP in table:

@@ -104,7 +104,7 @@ def read_cells(folder: Path) -> Done:
                 try:
                     line = decode_line(text)
                     done[line["cell"]] = line
-                except (ValueError, KeyError, TypeError):
+                except ValueError, KeyError, TypeError:
                     raise StorageError(
                         f"{path} line {number}: is damaged. Restore the file from a backup, or "
                         "remove that line to run its cell again."

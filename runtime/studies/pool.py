@@ -48,7 +48,7 @@ class CellRunner(Protocol):
 
     def __call__(
         self, function: Function, work: Sequence[object], jobs: int, limit_s: float
-    ) -> Generator[tuple[int, Outcome], None, None]:
+    ) -> Generator[tuple[int, Outcome]]:
         """Yield each index with the outcome of ``function(work[index])``, in any order.
 
         At most ``jobs`` run at a time, and each is stopped after ``limit_s`` seconds.
@@ -92,7 +92,7 @@ class PoolWorker:
 
 def run_in_processes(
     function: Function, work: Sequence[object], jobs: int, limit_s: float = math.inf
-) -> Generator[tuple[int, Outcome], None, None]:
+) -> Generator[tuple[int, Outcome]]:
     """Run jobs in local processes. One that dies or times out fails its job, and is replaced."""
     context = system.get_pool_context([name for name in PRELOADED if name in sys.modules])
     supervisor = ProcessSupervisor(context, daemon=True)
@@ -137,7 +137,7 @@ def _serve(pipe: Connection, function: Function) -> None:
         while True:
             index, item = pickle.loads(pipe.recv_bytes())
             pipe.send((index, attempt(function, item)))
-    except (EOFError, BrokenPipeError):
+    except EOFError, BrokenPipeError:
         return  # the parent is gone, or has no more to do
 
 
@@ -166,7 +166,7 @@ def run_on_ray(
     retries: int = 0,
     shows_gpus: bool = False,
     **task_options: int,
-) -> Generator[tuple[int, Outcome], None, None]:
+) -> Generator[tuple[int, Outcome]]:
     """Run jobs as Ray tasks, on the cluster at ``address`` or else on a new local Ray.
 
     A job whose process or node is lost is repeated up to ``retries`` times. That is not left to

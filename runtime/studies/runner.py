@@ -176,7 +176,7 @@ def _save_study(study: Study, folder: Path) -> None:
 
 def _run_jobs(
     study: Study, work: list[CellJob], engine: str, jobs: int, logged: set[str]
-) -> Generator[bytes, None, None]:
+) -> Generator[bytes]:
     """Yield each cell's encoded line: first those that share a run, and then the rest.
 
     The processes' messages about the script's variables are logged, unless they are in ``logged``.

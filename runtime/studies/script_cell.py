@@ -277,9 +277,7 @@ class MemoryBudget:
         return MEMORY_MARGIN * self._worker_bytes * (taken + workers) < self._free_bytes
 
 
-def run_script_cells(
-    work: Sequence[CellJob], jobs: int, limit_s: float
-) -> Generator[bytes, None, None]:
+def run_script_cells(work: Sequence[CellJob], jobs: int, limit_s: float) -> Generator[bytes]:
     """Yield each cell's encoded line. At most ``jobs`` run at a time, and fewer if memory is short.
 
     Fleets whose batches take their real time run one after the other, since they are timed.

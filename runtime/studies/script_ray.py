@@ -48,7 +48,7 @@ class Reply(NamedTuple):
 
 def run_script_cells_on_ray(
     work: Sequence[CellJob], jobs: int, limit_s: float, address: str
-) -> Generator[bytes, None, None]:
+) -> Generator[bytes]:
     """Yield each cell's encoded line, once its run folder has arrived."""
     script = find_script_file(work[0].table)
     is_module = not Path(work[0].table["script"]).expanduser().is_file()

@@ -1,16 +1,14 @@
 """Finds the step that uses an epoch's last batch, so that all ranks can take their mean there."""
 
-from typing import Any, TypeVar
+from typing import Any
 
 import torch.distributed as dist
 
 from offbeat.runtime.distributed.comm.collectives import unobserved
 from offbeat.runtime.unchanged.loaders import LoaderPass
 
-T = TypeVar("T")
 
-
-def gather_from_all(value: T) -> list[T]:
+def gather_from_all[T](value: T) -> list[T]:
     """Return every rank's ``value``, over the script's own process group."""
     values: list[Any] = [None] * dist.get_world_size()
     with unobserved():

@@ -11,7 +11,7 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from enum import Enum, auto
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -39,8 +39,6 @@ from offbeat.runtime.unchanged.resize_checks import (
 from offbeat.runtime.unchanged.resizing import BatchResizer
 from offbeat.runtime.unchanged.takeover import NO_WRAPPER, Takeover
 from offbeat.runtime.unchanged.training import Training
-
-T = TypeVar("T")
 
 
 class Phase(Enum):
@@ -97,7 +95,7 @@ class UnchangedScript:
 
     # -- Batches -----------------------------------------------------------------------------------
 
-    def before_forward(
+    def before_forward[T](
         self,
         prepare: Callable[..., T],
         wrapper: DistributedDataParallel,
@@ -125,7 +123,7 @@ class UnchangedScript:
                 self._awaits_backward = True
         return prepared
 
-    def after_forward(self, finish: Callable[..., T], wrapper: object, output: object) -> T:
+    def after_forward[T](self, finish: Callable[..., T], wrapper: object, output: object) -> T:
         """Let a wrapper ``finish`` its forward pass."""
         self._forward_depth = max(self._forward_depth - 1, 0)
         return finish(wrapper, output)
@@ -300,7 +298,7 @@ class UnchangedScript:
             if any(p is own for group in known.param_groups for p in group["params"]):
                 self._take_step(training.skip_step, known)
 
-    def run_scaler_step(
+    def run_scaler_step[T](
         self,
         step: Callable[..., T],
         scaler: object,

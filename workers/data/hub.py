@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from tempfile import mkdtemp
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 from urllib.parse import quote
 
 import msgspec
@@ -30,7 +30,6 @@ PARTIAL_FILE = re.compile(rf"/{PARTIAL}[^/]+/\d+\.parquet")
 NO_FILES = (
     "the hub lists no parquet files for it. It may still be converting them; try again later."
 )
-Choice = TypeVar("Choice")
 
 
 class Known(NamedTuple):
@@ -232,7 +231,7 @@ def _parse_source(source: str) -> tuple[str, str, str, str]:
     return owner, name, subset, split
 
 
-def _select(source: str, available: dict[str, Choice], what: str, wanted: str) -> Choice:
+def _select[Choice](source: str, available: dict[str, Choice], what: str, wanted: str) -> Choice:
     if not wanted and len(available) == 1:
         return next(iter(available.values()))
     if wanted not in available:

@@ -15,7 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.compression import Compressor
-from offbeat.core.array_types import Array, ArrayT
+from offbeat.core.array_types import Array
 from offbeat.core.errors import ConfigError
 from offbeat.core.randomness import rng
 from offbeat.core.registry import Registry, Spec
@@ -113,7 +113,7 @@ def contractive(compressor: Compressor, d: int) -> None:
         )
 
 
-def beside(rows: Array, like: ArrayT) -> ArrayT:
+def beside[ArrayT: Array](rows: Array, like: ArrayT) -> ArrayT:
     """Return ``rows`` on the device of ``like``, or on the host if that is a NumPy array."""
     if is_tensor(like):
         return cast(ArrayT, rows if is_tensor(rows) else to_device(rows, like.device))

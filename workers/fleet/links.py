@@ -9,7 +9,7 @@ from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from heapq import heappop, heappush
-from typing import Annotated, Any, Literal, NamedTuple, TypeVar
+from typing import Annotated, Any, Literal, NamedTuple
 
 from pydantic import BeforeValidator, Discriminator, Field, Tag
 
@@ -34,7 +34,6 @@ Rate = Annotated[
     float, Field(ge=1 / MAX_DURATION_S, allow_inf_nan=False), BeforeValidator(read_bandwidth)
 ]
 Sharing = Literal["fair", "tcp"]
-T = TypeVar("T")
 
 
 def _classify_table(given: object) -> str:

@@ -467,7 +467,7 @@ def parse(text: str | float | list[float]) -> Law:
     if isinstance(text, str) and text.strip().startswith("["):
         try:
             text = ast.literal_eval(quote_quantities(text.strip()))
-        except (ValueError, SyntaxError, TypeError, RecursionError, MemoryError):
+        except ValueError, SyntaxError, TypeError, RecursionError, MemoryError:
             raise ConfigError(f'cannot read the speeds "{text}"; write [1.0, 2.5, ...]') from None
     if isinstance(text, list):
         return listed(seconds=text)

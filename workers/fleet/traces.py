@@ -195,7 +195,12 @@ def _read_table_jobs(table: Table) -> Iterator[TracedJob]:
             raise ConfigError(f'{table.at(at)}: "{name}" is not a worker; {EXPECTED_FORMAT}')
     places = [f"{table.path} line {line}" for line in table.lines]
     yield from map(
-        TracedJob, places, parse_integers(worker_names) or worker_names, starts, durations
+        TracedJob,
+        places,
+        parse_integers(worker_names) or worker_names,
+        starts,
+        durations,
+        strict=False,
     )
 
 
@@ -362,7 +367,7 @@ def _read_run_jobs(path: Path, text: str) -> Iterator[TracedJob]:
                     raise ValueError
                 step_s = (row[6] - row[5]) / steps
                 yield TracedJob(f"{path} line {number}", int(worker), row[5], step_s)
-        except (ValueError, IndexError, TypeError):
+        except ValueError, IndexError, TypeError:
             raise ConfigError(f'{path} line {number}: "{line[:40]}" is not a job record') from None
 
 
@@ -381,7 +386,7 @@ def _read_json_jobs(path: Path, text: str) -> list[TracedJob]:
             found = [*_read_spans(path, events)]
     except ConfigError:
         raise
-    except (ValueError, LookupError, TypeError, AttributeError):
+    except ValueError, LookupError, TypeError, AttributeError:
         raise other from None
     if not found:
         raise other
@@ -464,7 +469,7 @@ def _measure_local_steps(folder: Path) -> int:
     try:
         summary = parse_json(read_text(folder / "summary.json"), folder)
         steps, rest = divmod(int(summary["gradients"]), sum(summary["histogram"]))
-    except (ValueError, LookupError, TypeError, ZeroDivisionError):
+    except ValueError, LookupError, TypeError, ZeroDivisionError:
         steps = rest = 0
     if rest or not steps:
         raise ConfigError(

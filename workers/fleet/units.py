@@ -2,13 +2,11 @@
 
 import re
 from decimal import Decimal
-from typing import TypeVar
 
 from pydantic_core import PydanticCustomError
 
 __all__: list[str] = []
 
-T = TypeVar("T")
 NUMBER = r"(?:\d+(?:\.\d+)?|\.\d+)(?:[eE][+-]?\d{1,3})?"
 SECONDS = {"us": "1e-6", "µs": "1e-6", "ms": "1e-3", "s": "1", "min": "60", "h": "3600"}
 DURATION = rf"({NUMBER}) ?({'|'.join(SECONDS)})"
@@ -18,7 +16,7 @@ BANDWIDTH = rf"({NUMBER}) ?(?:([kKmMgGtT])(i)?)?(?:({BITS})|B/s|Bps)"
 COUNT = re.compile(r"(\d[\d_]*(?:\.\d+)?(?:e\+?\d\d?)?) ?([kmbt]?)", re.IGNORECASE)
 
 
-def read_count(given: str | float | T) -> int | T:
+def read_count[T](given: str | float | T) -> int | T:
     """Return the count in a text or a float, and any other type of value unchanged.
 
     >>> read_count("1.5B"), read_count(82e6)
@@ -33,7 +31,7 @@ def read_count(given: str | float | T) -> int | T:
     return round(float(match[1].replace("_", "")) * 1000 ** " kmbt".index(match[2].lower() or " "))
 
 
-def read_seconds(given: str | T) -> float | T:
+def read_seconds[T](given: str | T) -> float | T:
     """Return the seconds of a text with a unit, and any other type of value unchanged.
 
     >>> read_seconds("20ms")
@@ -46,7 +44,7 @@ def read_seconds(given: str | T) -> float | T:
     return float(Decimal(match[1]) * Decimal(SECONDS[match[2]]))
 
 
-def read_bandwidth(given: str | T) -> float | T:
+def read_bandwidth[T](given: str | T) -> float | T:
     """Return the bytes per second of a text with a unit, and any other type of value unchanged.
 
     >>> read_bandwidth("1Gbit/s"), read_bandwidth("2 MiB/s")

@@ -4,12 +4,12 @@ from collections.abc import Mapping
 from copy import deepcopy
 from functools import partial
 from numbers import Real
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.core.array_types import ArrayT
+from offbeat.core.array_types import Array
 from offbeat.core.errors import ConfigError
 from offbeat.core.tensors import concatenate
 from offbeat.core.trial import BATCHES
@@ -22,7 +22,6 @@ from offbeat.workers.tasks.locking import synchronized
 
 __all__ = ["Guarded", "copied", "guarded", "is_builtin"]
 
-Value = TypeVar("Value")
 
 # Members that have a default in ``Task``, and that ``Guarded`` takes from the task if it has them.
 OPTIONAL = (
@@ -67,7 +66,7 @@ def is_builtin(part: object) -> bool:
     return all(is_builtin(component) for component in nested if component is not None)
 
 
-def copied(part: Value) -> Value:
+def copied[Value](part: Value) -> Value:
     """Return a deep copy. For a small array this is ten times faster than ``deepcopy``."""
     if type(part) is np.ndarray:
         return cast(Value, np.array(part, order="K"))
@@ -115,14 +114,16 @@ class Guarded(Task):
     def evaluate(self, x: NDArray) -> dict[str, float]:
         return self.task.evaluate(x.copy())
 
-    def full(self, x: ArrayT, worker: NDArray) -> tuple[ArrayT, ArrayT]:
+    def full[ArrayT: Array](self, x: ArrayT, worker: NDArray) -> tuple[ArrayT, ArrayT]:
         """Return the losses and exact gradients over each job's whole shard."""
         return self._call_oracle("full", getattr(self.task, "full", None), x, worker)
 
-    def hessian(self, x: ArrayT, v: ArrayT, worker: NDArray, draw: NDArray) -> ArrayT:
+    def hessian[ArrayT: Array](
+        self, x: ArrayT, v: ArrayT, worker: NDArray, draw: NDArray
+    ) -> ArrayT:
         return self._call_oracle("hessian", getattr(self.task, "hessian", None), x, v, worker, draw)
 
-    def prox(self, z: ArrayT, y: ArrayT, rho: float, worker: NDArray) -> ArrayT:
+    def prox[ArrayT: Array](self, z: ArrayT, y: ArrayT, rho: float, worker: NDArray) -> ArrayT:
         return self._call_oracle("prox", getattr(self.task, "prox", None), z, y, rho, worker)
 
     @synchronized
@@ -173,7 +174,7 @@ class Guarded(Task):
             )
         repeated = [self.gradient(x[None], *job) for job in reversed(jobs)][::-1]
         for before, after in zip(first, repeated, strict=True):
-            if not all(map(partial(np.array_equal, equal_nan=True), before, after)):
+            if not all(map(partial(np.array_equal, equal_nan=True), before, after, strict=True)):
                 raise ConfigError(
                     f"{name}: computing the same job again gives another result. A gradient must "
                     "depend only on x, worker and draw, so that runs can be resumed and replayed. "

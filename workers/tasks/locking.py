@@ -3,17 +3,14 @@
 import threading
 from collections.abc import Callable
 from functools import wraps
-from typing import ParamSpec, TypeVar
 
 __all__ = ["synchronized"]
 
-Params = ParamSpec("Params")
-Result = TypeVar("Result")
 
 _LOCK = threading.RLock()
 
 
-def synchronized(method: Callable[Params, Result]) -> Callable[Params, Result]:
+def synchronized[**Params, Result](method: Callable[Params, Result]) -> Callable[Params, Result]:
     """Decorate ``method`` so that one thread at a time runs any synchronized function.
 
     A peer evaluates in one thread while it computes a job in another. With torch, both load

@@ -9,7 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 from scipy.sparse import csr_array, hstack
 
-from offbeat.core.array_types import Array, ArrayT
+from offbeat.core.array_types import Array
 from offbeat.core.errors import ConfigError
 from offbeat.core.randomness import Streams, rng
 from offbeat.core.registry import PositiveInt
@@ -361,7 +361,7 @@ def factors(sizes: NDArray, mean: Mean) -> NDArray | None:
     return sizes / sizes.mean() if mean == "samples" else None
 
 
-def scaled(c: Array, *parts: ArrayT) -> tuple[ArrayT, ...]:
+def scaled[ArrayT: Array](c: Array, *parts: ArrayT) -> tuple[ArrayT, ...]:
     """Return each array or tensor ``[k, ...]`` with its rows multiplied by ``c [k]``."""
     return tuple(cast(ArrayT, part * c.reshape(-1, *[1] * (part.ndim - 1))) for part in parts)
 

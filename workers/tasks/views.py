@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 from functools import wraps
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import numpy as np
 from numpy.typing import NDArray
@@ -14,8 +14,6 @@ from offbeat.core.tensors import is_tensor
 from offbeat.workers.tasks.contract import Task
 
 __all__: list[str] = []
-
-UpdateMethod = TypeVar("UpdateMethod", bound=Callable[..., Any])
 
 
 class TaskView:
@@ -82,7 +80,7 @@ class Unweighted(TaskView):
         return scale_rows(losses, inverse), scale_rows(gradients, inverse)
 
 
-def weight_updates(update: UpdateMethod) -> UpdateMethod:
+def weight_updates[UpdateMethod: Callable[..., Any]](update: UpdateMethod) -> UpdateMethod:
     """Decorator for local steps: a worker's weight multiplies its update, as in FedAvg.
 
     In the gradients it would change the local learning rate, and Adam would cancel it.

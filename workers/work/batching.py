@@ -7,7 +7,6 @@ runtime passes one row at a time.
 from collections.abc import Callable, Sequence
 from copy import copy
 from functools import partial
-from typing import TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
@@ -49,7 +48,6 @@ DISTANCES = (0.1, 100.0)
 TOLERANCE = 1e-8
 FLOAT32_TOLERANCE = 1e-3
 
-Part = TypeVar("Part")
 Rows = Sequence[slice]
 
 
@@ -269,7 +267,7 @@ def _find_leaking_state(work: Work, task: Task, seed: int) -> str:
     return _find_leak(work, [task], run_job)
 
 
-def _find_leak(
+def _find_leak[Part](
     part: Part, shared: Sequence[object], compute: Callable[[Part, slice], list[NDArray]]
 ) -> str:
     """Return the attributes through which row 0 changes the result of row 1; "" if none do."""

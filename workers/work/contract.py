@@ -15,7 +15,7 @@ from typing import Any, Self, cast
 
 from numpy.typing import NDArray
 
-from offbeat.core.array_types import Array, ArrayT, as_declared
+from offbeat.core.array_types import Array, as_declared
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import PositiveInt, Registry, Spec
 from offbeat.core.tensors import get_namespace, is_tensor
@@ -281,7 +281,7 @@ def get_update_size(work: object, d: int) -> int:
     return int(as_work(work).update_size(d))
 
 
-def updated(
+def updated[ArrayT: Array](
     work: Work,
     task: Task,
     x: ArrayT,

@@ -11,7 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.server.tamuna import owned
-from offbeat.core.array_types import Array, ArrayT, as_declared
+from offbeat.core.array_types import Array, as_declared
 from offbeat.core.deadline import check_deadline
 from offbeat.core.registry import NonNegative, Positive, PositiveInt, Share
 from offbeat.core.tensors import get_namespace, is_tensor, to_device, to_numpy
@@ -36,11 +36,11 @@ __all__ = [
     "walked",
 ]
 
-Move = Callable[[ArrayT, ArrayT, NDArray, int], Array]
+type Move[ArrayT: Array] = Callable[[ArrayT, ArrayT, NDArray, int], Array]
 """One local step: (models, gradients, indices of their jobs, step number from 0) -> new models."""
 
 
-def walked(
+def walked[ArrayT: Array](
     task: Task, x: ArrayT, worker: NDArray, draw: NDArray, steps: NDArray, move: "Move[ArrayT]"
 ) -> tuple[NDArray, ArrayT]:
     """Run local steps for k jobs, each of which may have a different number of steps.
@@ -68,7 +68,9 @@ def walked(
     return total / steps, y
 
 
-def slope(task: Task, y: ArrayT, worker: NDArray, draw: NDArray) -> tuple[NDArray, ArrayT]:
+def slope[ArrayT: Array](
+    task: Task, y: ArrayT, worker: NDArray, draw: NDArray
+) -> tuple[NDArray, ArrayT]:
     """Return the losses on the host, and the gradients on the host or device where ``y`` is."""
     if task.computes_on_device and not is_tensor(y):
         losses, g = task.gradient(as_declared(task.load(y)), worker, draw)
@@ -78,7 +80,7 @@ def slope(task: Task, y: ArrayT, worker: NDArray, draw: NDArray) -> tuple[NDArra
     return to_numpy(losses), cast(ArrayT, g)
 
 
-def per_row(values: NDArray, like: ArrayT) -> ArrayT:
+def per_row[ArrayT: Array](values: NDArray, like: ArrayT) -> ArrayT:
     """Return ``values [k]`` as a column ``[k, 1]`` with the dtype and device of ``like``."""
     column = values.astype(np.float64)[:, None]
     if is_tensor(like):

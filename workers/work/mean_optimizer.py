@@ -4,7 +4,7 @@ from typing import Any, cast
 
 import torch
 
-from offbeat.core.array_types import Array, ArrayT, as_declared
+from offbeat.core.array_types import Array, as_declared
 from offbeat.core.errors import ConfigError
 from offbeat.core.tensors import get_namespace, is_tensor
 from offbeat.workers.feedback import beside
@@ -89,7 +89,7 @@ class MeanOptimizer:
         state = copy_rows(state)
         return self.step_in_place(x, gradient, state, index), state
 
-    def step_in_place(
+    def step_in_place[ArrayT: Array](
         self,
         x: ArrayT,
         gradient: ArrayT,

@@ -9,7 +9,7 @@ since its snapshot as a *backlog*, and sends those afterwards.
 
 from collections import deque
 from collections.abc import Iterable
-from typing import Any, Generic, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 from msgspec.structs import replace
 
@@ -29,9 +29,6 @@ class StoredResult(Protocol):
         """The round's mean; None if the round had no values."""
 
 
-Stored = TypeVar("Stored", bound=StoredResult)
-
-
 class OpenRequest(NamedTuple):
     """A peer's unanswered request. The reply is these ``results``, or a model if they are None."""
 
@@ -40,7 +37,7 @@ class OpenRequest(NamedTuple):
     results: list[Any] | None
 
 
-class Healer(Generic[Stored]):
+class Healer[Stored: StoredResult]:
     """Queues the ``results`` that a node's model lacks, and requests and serves snapshots.
 
     Its backlog has at most ``max_backlog`` means. With 0, a node that misses a round asks again.

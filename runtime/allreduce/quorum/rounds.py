@@ -28,7 +28,7 @@ Links must be reliable and ordered while they are up, and both ends must learn i
 
 import hashlib
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 import msgspec
 import numpy as np
@@ -64,8 +64,6 @@ from offbeat.runtime.allreduce.quorum.views import (
 )
 from offbeat.runtime.messaging.effects import Send
 from offbeat.runtime.messaging.items import Item
-
-T = TypeVar("T")
 
 PRESENCE, RESULT, STATE = "presence", "result", "state"
 KINDS = PRESENCE, PART, MEAN, RECEIPT, RESULT, STATE
@@ -127,7 +125,7 @@ def count_majority(n: int) -> int:
     return n // 2 + 1
 
 
-def decode_item(item: Any, kind: type[T]) -> T:
+def decode_item[T](item: Any, kind: type[T]) -> T:
     """Return the value in a peer's msgpack ``item``, or raise PeerError."""
     try:
         return msgspec.msgpack.decode(item, type=kind)

@@ -10,7 +10,7 @@ import gc
 import itertools
 import weakref
 from functools import cache
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import torch
 from torch import nn
@@ -20,7 +20,6 @@ from torch.nn.parallel import DistributedDataParallel
 from offbeat.core.errors import ConfigError
 from offbeat.runtime.distributed.torch_internals import get_forward_pre_hooks
 
-Owner = TypeVar("Owner")
 ATTRIBUTE = "_offbeat_ownership"
 
 # The wrappers of an unchanged script, which no longer average between the replicas.
@@ -30,7 +29,7 @@ _serials = itertools.count()
 _active: weakref.WeakValueDictionary[int, "Ownership[Any]"] = weakref.WeakValueDictionary()
 
 
-class Ownership(Generic[Owner]):
+class Ownership[Owner]:
     """Makes ``owner`` the only one who communicates the trainable parameters of ``model``."""
 
     def __init__(self, owner: Owner, model: nn.Module) -> None:

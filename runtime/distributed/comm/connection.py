@@ -76,7 +76,7 @@ class GroupConnection:
         with self.lock, unobserved():
             try:
                 yield
-            except (ComputeError, Diverged):
+            except ComputeError, Diverged:
                 self._has_failed = True
                 with suppress(ComputeError):  # the store may be gone too
                     self.board.fetch_notices(self.store)

@@ -11,7 +11,7 @@ from typing import Any, Protocol
 from torch import Tensor
 
 from offbeat.algorithms.compression.contract import decode
-from offbeat.core.array_types import Array, ArrayT
+from offbeat.core.array_types import Array
 from offbeat.core.state import dump_state, load_state
 from offbeat.core.tensors import to_numpy
 from offbeat.runtime.distributed.comm.partitioned import PartitionedMean
@@ -42,7 +42,7 @@ class NodeTransport(Protocol):
 
     def finish(self, exchange: Any) -> dict[int, list[Tensor | bytes | None]]: ...
 
-    def compute_mean(self, vector: ArrayT) -> ArrayT: ...
+    def compute_mean[ArrayT: Array](self, vector: ArrayT) -> ArrayT: ...
 
     def count_all_reduce(self, nbytes: int, messages: int = 0) -> dict[str, int]: ...
 

@@ -1,7 +1,7 @@
 """Agreement between ranks: which of them gossip, and that a mistake on one is reported on all."""
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -13,8 +13,6 @@ from offbeat.core.tensors import use_device
 from offbeat.runtime.distributed.comm.groups import borrow_group, list_connected_ranks
 from offbeat.runtime.distributed.comm.transport import choose_wire_device
 from offbeat.runtime.distributed.place import explain_missing_group
-
-T = TypeVar("T")
 
 
 class Ranks:
@@ -49,14 +47,14 @@ class Ranks:
         self._device = choose_wire_device(self.group, device)
         self._island = [Ranks(one, device) for one in island]
 
-    def gather(self, value: T) -> list[T]:
+    def gather[T](self, value: T) -> list[T]:
         """Return every rank's ``value``."""
         values: list[Any] = [None] * len(self.members)
         with use_device(self._device):
             dist.all_gather_object(values, value, self.group)
         return values
 
-    def gather_with_islands(self, value: T) -> list[T]:
+    def gather_with_islands[T](self, value: T) -> list[T]:
         """Return the ``value`` of every rank of every member's island."""
         values = [value]
         for ranks in (self, *self._island):
@@ -102,7 +100,7 @@ class Ranks:
                 dist.all_reduce(tensor, dist.ReduceOp.MAX, ranks.group)
         return tensor
 
-    def run_on_all(self, function: Callable[[], T]) -> T:
+    def run_on_all[T](self, function: Callable[[], T]) -> T:
         """Return the result of ``function``. If it fails on any rank, raise on all of them."""
         try:
             result = function()

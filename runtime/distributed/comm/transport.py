@@ -23,7 +23,7 @@ import weakref
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import Any, NamedTuple, TypeAlias, cast
+from typing import Any, NamedTuple, cast
 
 import numpy as np
 import torch
@@ -31,7 +31,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from offbeat.core import clock
-from offbeat.core.array_types import Array, ArrayT
+from offbeat.core.array_types import Array
 from offbeat.core.errors import ComputeError, is_raised_by_script
 from offbeat.core.tensors import is_tensor, to_device, to_numpy, use_device
 from offbeat.runtime.distributed.comm.groups import (
@@ -50,7 +50,7 @@ LENGTH_BYTES = 8
 MIN_WAIT_S = 0.0005  # a request that ends sooner was complete already
 JOIN_S = 5.0  # how long the exit waits for a thread whose connections it has closed
 STAGED_ENTRIES = 2**20  # of a host vector that are on the GPU at a time
-WireItem: TypeAlias = Array | bytes | None  # a vector, a compressed frame, or nothing
+type WireItem = Array | bytes | None  # a vector, a compressed frame, or nothing
 
 
 class Size(NamedTuple):
@@ -440,7 +440,7 @@ class Transport:
         totals = {"bytes": 2 * (n - 1) * nbytes, "messages": messages}
         return {key: total // n + (self.index < total % n) for key, total in totals.items()}
 
-    def compute_mean(self, vector: ArrayT) -> ArrayT:
+    def compute_mean[ArrayT: Array](self, vector: ArrayT) -> ArrayT:
         """Return the mean over all nodes of an array or a tensor, as a new one of that kind."""
         share = vector / len(self.ranks)
         self.add_over_nodes(share if is_tensor(share) else torch.from_numpy(share))

@@ -22,7 +22,7 @@ from offbeat.runtime.distributed.settings import Setup
 from offbeat.runtime.distributed.steppers.base import Stepper
 
 Scope = Callable[[], AbstractContextManager[None]]
-Shares = Generator[list[int], None, None]
+Shares = Generator[list[int]]
 
 
 class StepRequest(NamedTuple):

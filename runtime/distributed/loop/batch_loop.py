@@ -167,7 +167,7 @@ class BatchLoop:
             return shares
         return self._setup.parameters.adapters.iterate_unmerged(shares)
 
-    def iterate_own_step(self) -> Generator[Any, None, None]:
+    def iterate_own_step(self) -> Generator[Any]:
         """Yield once, for a step whose batches the script draws and paces itself."""
         self._is_run_by_trainer = True
         return self._iterate_shares(self.position.function_loader.use(tuple), None, True)
@@ -179,7 +179,7 @@ class BatchLoop:
 
     def _iterate_shares(
         self, loader: Iterable[Any], accumulate: int | None, is_equal: bool
-    ) -> Generator[Any, None, None]:
+    ) -> Generator[Any]:
         size = accumulate or 1
         is_divided = self._setup.is_balanced and size > 1 and not is_equal
         if size == 1 and not is_equal:

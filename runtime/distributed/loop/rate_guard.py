@@ -72,7 +72,7 @@ class RateGuard:
             self._calls = None
         elif schedule is not None and self._calls:  # a slow rank's first batch may come late
             schedule.adopt(self._calls)
-        with closing(cast(Generator[Any, None, None], batches)):
+        with closing(cast(Generator[Any], batches)):
             for item in batches:
                 if self._stepped_at is None:
                     _wrap_schedulers(LRScheduler)

@@ -7,11 +7,9 @@ frozen weights.
 from collections.abc import Generator, Iterable, Iterator
 from contextlib import ExitStack, closing, contextmanager, nullcontext
 from itertools import islice
-from typing import Any, TypeVar
+from typing import Any
 
 from torch import Tensor, nn
-
-T = TypeVar("T")
 
 
 def _restore_modes(modes: list[tuple[nn.Module, bool]]) -> None:
@@ -74,7 +72,7 @@ class Adapters:
                 layer.unmerge()
             yield
 
-    def iterate_unmerged(self, batches: Generator[T, None, None]) -> Iterator[T]:
+    def iterate_unmerged[T](self, batches: Generator[T]) -> Iterator[T]:
         """Yield the ``batches``. Waiting for one applies rounds, so it happens unmerged."""
         with closing(batches):
             while True:

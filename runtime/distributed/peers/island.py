@@ -6,7 +6,7 @@ have different numbers of GPUs. All processes of the machine must make each call
 
 import math
 from collections.abc import Callable, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 import torch
@@ -23,8 +23,6 @@ from offbeat.runtime.distributed.comm.groups import list_connected_ranks, open_h
 from offbeat.runtime.distributed.comm.transport import Transport, wait_for_stream
 from offbeat.runtime.distributed.model.parameters import LoopParameters
 from offbeat.runtime.distributed.state.shards import is_sharded, shard_like
-
-T = TypeVar("T")
 
 NORM_STEPS = 100  # between two measurements of the norm
 
@@ -68,14 +66,14 @@ class MachineProcesses:
         self._fingerprints = 0
         self.norm = 0.0
 
-    def share(self, compute: Callable[[], T]) -> T:
+    def share[T](self, compute: Callable[[], T]) -> T:
         """Return what ``compute`` returns in the first process. The others do not call it."""
         box: list[Any] = [None if self.rank else compute()]
         if self._group is not None:
             dist.broadcast_object_list(box, self._first, self._group)
         return box[0]
 
-    def gather(self, own: T) -> list[T]:
+    def gather[T](self, own: T) -> list[T]:
         """Return the value of each process."""
         values: list[Any] = [own] * self.size
         if self._group is not None:

@@ -6,13 +6,13 @@ A stepper implements ``RoundMethod``. A back end implements ``Rounds``, ``RoundM
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
-from typing import Any, Generic, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 from torch import Tensor
 
 from offbeat.core.array_types import Array
-from offbeat.runtime.distributed.rounds.mailbox import DetailT, EarlyUpdate, Handover, RoundMailbox
+from offbeat.runtime.distributed.rounds.mailbox import EarlyUpdate, Handover, RoundMailbox
 from offbeat.runtime.distributed.rounds.updates import Updates
 
 
@@ -37,7 +37,7 @@ class UpdateSource(NamedTuple):
     replacement: object = None
 
 
-class RoundMethod(ABC, Generic[DetailT]):
+class RoundMethod[DetailT](ABC):
     """What a back end calls on a stepper that communicates through the round thread.
 
     The type argument is the ``detail`` of the steps that the method's ``Updates`` make, as in

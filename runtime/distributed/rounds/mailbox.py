@@ -4,7 +4,7 @@ import threading
 from collections import deque
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import psutil
 from torch import Tensor
@@ -17,7 +17,6 @@ QUEUE_SHARE = 0.25  # the share of a host's free memory that all its ranks' queu
 MIN_QUEUE, MAX_QUEUE = 2, 16384  # bounds on the number of means in one queue
 
 # What a method needs beside the mean to apply a round, such as ``GradientDetail``.
-DetailT = TypeVar("DetailT")
 
 
 class Handover(NamedTuple):
@@ -51,7 +50,7 @@ class EarlyUpdate:
     sent: int = 0
 
 
-class Step(NamedTuple, Generic[DetailT]):
+class Step[DetailT](NamedTuple):
     """The result of a round, which every replica passes to ``RoundMethod.apply_mean``."""
 
     mean: Array | None

@@ -2,7 +2,7 @@
 
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
-from typing import Any, Generic, NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 from offbeat.runtime.allreduce.buckets import Layout, WeightedSum
 from offbeat.runtime.allreduce.outer_round import Result, Update
 from offbeat.runtime.allreduce.quorum.attempt import RoundValues
-from offbeat.runtime.distributed.rounds.mailbox import DetailT, Handover, RoundMailbox, Step
+from offbeat.runtime.distributed.rounds.mailbox import Handover, RoundMailbox, Step
 from offbeat.runtime.distributed.rounds.notes import FinishedRound, RoundNote
 
 
@@ -23,7 +23,7 @@ class RoundTimes(NamedTuple):
     joins_early: bool  # see ``RoundExchange.joins_early``
 
 
-class Updates(ABC, Generic[DetailT]):
+class Updates[DetailT](ABC):
     """Turns a script's handovers into values to send, and each finished round into a ``Step``.
 
     The type argument is the ``detail`` of these steps, which ``RoundMethod.apply_mean`` receives.

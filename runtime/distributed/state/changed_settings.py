@@ -358,7 +358,7 @@ def _merge(old: Any, new: Any, run: Any) -> Any:
         }
     are_sequences = all(type(tree) in (list, tuple) for tree in (old, new, run))
     if are_sequences and len(old) == len(new) <= len(run):
-        return type(run)([*map(_merge, old, new, run), *run[len(new) :]])
+        return type(run)([*map(_merge, old, new, run, strict=False), *run[len(new) :]])
     return new
 
 

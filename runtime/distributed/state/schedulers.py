@@ -68,7 +68,7 @@ def can_step_alone(scheduler: Any) -> bool:
     """Return whether the scheduler's ``step`` needs no argument, such as a metric."""
     try:
         inspect.signature(scheduler.step).bind()
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return False
     return True
 

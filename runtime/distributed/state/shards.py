@@ -1,13 +1,11 @@
 """Converts between the shards of ``fully_shard`` and whole tensors."""
 
-from typing import Any, TypeVar
+from typing import Any
 
 import torch.distributed as dist
 from torch import Tensor
 
 from offbeat.runtime.distributed.comm.groups import open_host_group
-
-T = TypeVar("T")
 
 
 def is_sharded(tensor: object) -> bool:
@@ -15,7 +13,7 @@ def is_sharded(tensor: object) -> bool:
     return hasattr(tensor, "device_mesh")
 
 
-def gather_on_host(own: T) -> list[T]:
+def gather_on_host[T](own: T) -> list[T]:
     """Return a small value of each process that holds shards. All of them must call it."""
     values = [own] * dist.get_world_size()
     dist.all_gather_object(values, own, open_host_group())

@@ -64,7 +64,7 @@ class EditDetector:
     def begin_step(self) -> None:
         """Check which parameters the script has edited or replaced since ``end_step``."""
         now = self._sketcher.sketch()
-        if self._device.type == "cpu" and all(map(torch.equal, now, self._after)):
+        if self._device.type == "cpu" and all(map(torch.equal, now, self._after, strict=True)):
             is_edited = torch.zeros_like(self._was_edited)
         else:  # on a GPU, testing for equality first would make the host wait
             is_edited = self._judge_edits(now)

@@ -168,7 +168,7 @@ class DiLoCoStepper(OuterStepper):
                         self._send()
                     case Move.APPLY:
                         self._apply()
-        except (ComputeError, Diverged):
+        except ComputeError, Diverged:
             self._has_failed = True
             raise
 

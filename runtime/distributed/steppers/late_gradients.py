@@ -17,7 +17,6 @@ from torch.optim import Optimizer
 from offbeat.runtime.distributed.checks.sketches import SAMPLED_ENTRIES
 from offbeat.runtime.distributed.model.parameters import sample_entries
 from offbeat.runtime.distributed.rounds.contract import RoundMethod, RoundsOpener
-from offbeat.runtime.distributed.rounds.mailbox import DetailT
 from offbeat.runtime.distributed.rounds.notes import DENSE, MISSING, OVERFLOW, BatchInfo
 from offbeat.runtime.distributed.state.context import ReplicaContext
 from offbeat.runtime.distributed.state.state_dicts import Entry
@@ -29,7 +28,7 @@ from offbeat.runtime.distributed.steppers.mean_steps import MeanSteps
 from offbeat.runtime.distributed.steppers.scaling import unscale_gradients
 
 
-class LateGradientStepper(Stepper, RoundMethod[DetailT]):
+class LateGradientStepper[DetailT](Stepper, RoundMethod[DetailT]):
     """Hands each gradient to the round thread, and steps on the gradients that rounds return.
 
     Args:

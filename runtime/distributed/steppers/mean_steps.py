@@ -136,6 +136,6 @@ def _convert_like(example: object, numbers: Any) -> Any:
     if isinstance(example, Tensor):
         return torch.full_like(example, numbers)
     if isinstance(example, tuple | list):
-        converted = list(map(_convert_like, example, numbers))
+        converted = list(map(_convert_like, example, numbers, strict=False))
         return tuple(converted) if isinstance(example, tuple) else converted
     return numbers

@@ -8,7 +8,7 @@ import torch
 from torch.optim import Optimizer
 
 from offbeat.algorithms.compression.arrays import allocate_like
-from offbeat.core.array_types import Array, ArrayT
+from offbeat.core.array_types import Array
 from offbeat.core.missing_gradients import drop_zero_gradients
 from offbeat.core.parameter_vector import get_local
 from offbeat.core.tensors import copy_tensors, count_memory_users, dtype_of
@@ -56,7 +56,7 @@ class TrackedStep:
         """Return ``x`` after the optimiser's step, and the unchanged ``state``."""
         return self.step_in_place(x, gradient, state), state
 
-    def step_in_place(
+    def step_in_place[ArrayT: Array](
         self,
         x: ArrayT,
         gradient: ArrayT,
@@ -68,7 +68,7 @@ class TrackedStep:
         """Return ``x`` after the optimiser's step on ``gradient``."""
         return self._step(x, gradient, momentum, may_overwrite=False)
 
-    def step_overwriting(
+    def step_overwriting[ArrayT: Array](
         self,
         x: ArrayT,
         gradient: ArrayT,
@@ -85,7 +85,7 @@ class TrackedStep:
         may_overwrite = not self._parameters.is_rounded and count_memory_users(x) is not None
         return self._step(x, gradient, momentum, may_overwrite)
 
-    def _step(
+    def _step[ArrayT: Array](
         self, x: ArrayT, gradient: ArrayT, momentum: ArrayT | None, may_overwrite: bool
     ) -> ArrayT:
         self._result = None

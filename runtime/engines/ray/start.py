@@ -16,7 +16,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from pathlib import Path
 from types import ModuleType
-from typing import IO, Any, TypeVar
+from typing import IO, Any
 
 import psutil
 
@@ -47,7 +47,6 @@ FILE_CHECK_S = 30.0  # for the cluster's machines to say whether they have a fil
 FOLDER = "offbeat-ray-"  # prefix of the temporary folders
 OWNER = "owner"  # the file in each folder that its process keeps locked
 log = logging.getLogger("offbeat")
-Held = TypeVar("Held")
 
 
 def load() -> ModuleType:
@@ -219,7 +218,7 @@ def _ask_nodes_for_file(file: MappedFile) -> bool:
         return False
 
 
-def copy_if_mutable(
+def copy_if_mutable[Held](
     held: Held, *parts: Any, device: str | None = None, experiment: Experiment | None = None
 ) -> Held | PrivateCopy:
     """Wrap ``held`` in ``PrivateCopy`` if any of ``parts`` uses torch or user code.

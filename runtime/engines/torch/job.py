@@ -133,7 +133,7 @@ class TorchrunJob(RankGroup):
         with defer_interrupts(self._interrupt):  # the last checkpoint needs this rank
             try:
                 return self._answer_calls()
-            except (Abandoned, RankLost):
+            except Abandoned, RankLost:
                 if not is_terminating():
                     raise
                 raise KeyboardInterrupt from None

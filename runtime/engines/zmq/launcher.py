@@ -133,7 +133,7 @@ class ProcessLauncher:
             if not self._pipe.poll(timeout_s):
                 return False
             ended = Exit(*self._pipe.recv())
-        except (EOFError, ConnectionError):  # it has exited, which ``collect_exits`` reports
+        except EOFError, ConnectionError:  # it has exited, which ``collect_exits`` reports
             return False
         self._ends[ended.name] += 1
         self._exits.append(ended)

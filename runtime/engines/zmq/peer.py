@@ -24,7 +24,7 @@ from functools import partial
 from logging import INFO, WARNING
 from pathlib import Path
 from types import FrameType
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 import zmq
@@ -70,7 +70,6 @@ from offbeat.workers.tasks.external import ELSEWHERE
 from offbeat.workers.tasks.torch import device as devices
 
 END_S = 1.0  # that closing waits for a job, after a signal
-T = TypeVar("T")
 STAGE_NAMES = ("gathering", "gathering", "running", "done", "left")
 
 
@@ -372,7 +371,7 @@ class PeerProcess:
         self.protocol.tick(time.monotonic())
         self.send()
 
-    def call_with_heartbeats(self, function: Callable[[], T]) -> T:
+    def call_with_heartbeats[T](self, function: Callable[[], T]) -> T:
         """Return the result of a slow function, which runs on another thread meanwhile."""
         with ThreadPoolExecutor(1) as executor:
             future = executor.submit(function)

@@ -3,7 +3,7 @@
 from collections import deque
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from msgspec import Struct
 from numpy.typing import NDArray
@@ -14,8 +14,6 @@ from offbeat.runtime.gossip.live.node_loop import NodeLoop
 from offbeat.runtime.network.peer_sockets import PeerAddress
 from offbeat.runtime.network.protocol.peer import PeerProtocol
 from offbeat.runtime.network.protocol.wire import Buffer
-
-T = TypeVar("T")
 
 
 class PolicyHost(Protocol):
@@ -48,7 +46,7 @@ class PolicyHost(Protocol):
     def send_heartbeats(self) -> None:
         """Keep in contact with the neighbours, without passing anything to the node."""
 
-    def call_with_heartbeats(self, function: Callable[[], T]) -> T:
+    def call_with_heartbeats[T](self, function: Callable[[], T]) -> T:
         """Return the result of a slow function, which runs on another thread meanwhile."""
 
     def pack_reply(

@@ -4,7 +4,7 @@ import time
 from abc import abstractmethod
 from collections.abc import Callable, Mapping
 from copy import deepcopy
-from typing import Any, TypeVar, Unpack
+from typing import Any, Unpack
 
 from offbeat.core.errors import ComputeError
 from offbeat.core.logs import report_fault
@@ -18,7 +18,6 @@ from offbeat.runtime.run.saver import CheckpointSaver
 
 MAX_ROLLBACKS = 10  # in a row, without getting further than before
 MAX_RECOVERY_PARAMETERS = 2**25  # of all nodes together, for checkpoints that are kept in memory
-T = TypeVar("T")
 
 
 class NodeLost(ComputeError):
@@ -119,7 +118,7 @@ class RecoveringLoop(GossipLoop):
         if isinstance(self._save, CheckpointSaver) and self._save.has_saved:
             self._recovery_point = None
 
-    def _call_with_recovery(self, action: Callable[[], T]) -> T:
+    def _call_with_recovery[T](self, action: Callable[[], T]) -> T:
         """Return ``action()``. After each failure of a node, roll back and call it again."""
         if not self.records.metrics:
             self._empty_records = deepcopy(self.records.state())

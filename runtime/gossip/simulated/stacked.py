@@ -28,7 +28,7 @@ from scipy import sparse
 from offbeat.algorithms.compression import Compressor
 from offbeat.algorithms.compression.contract import HEADER, Message, together
 from offbeat.algorithms.gossip import Channel
-from offbeat.core.array_types import Array, ArrayT, as_declared
+from offbeat.core.array_types import Array, as_declared
 from offbeat.core.errors import ConfigError
 from offbeat.core.randomness import rng
 from offbeat.core.tensors import concatenate, get_device, get_namespace, is_tensor
@@ -50,13 +50,13 @@ SMALL_MESSAGE_SIZE = 2**16  # entries of a message up to which its bytes are cou
 MAX_LINK_BYTES = 2**33  # of the per-link copies of one channel
 
 
-def _choose_rows(nodes: NDArray, chosen: ArrayT | int, others: ArrayT) -> ArrayT:
+def _choose_rows[ArrayT: Array](nodes: NDArray, chosen: ArrayT | int, others: ArrayT) -> ArrayT:
     """Return the rows of ``chosen`` for the mask ``nodes``, and those of ``others`` elsewhere."""
     mask = load_vector(nodes[:, None], get_device(others))
     return get_namespace(others).where(mask, chosen, others)
 
 
-def _make_zero_rows(count: int, like: ArrayT) -> ArrayT:
+def _make_zero_rows[ArrayT: Array](count: int, like: ArrayT) -> ArrayT:
     """Return ``count`` rows of zeros like those of ``like [m, d]``."""
     return get_namespace(like).zeros((count, like.shape[1]), dtype=like.dtype, device=like.device)
 

@@ -138,7 +138,10 @@ class SynchronousLoop(VirtualGossipLoop):
             pairs = zip(sent, self.network.parts, strict=True)
             sent = [nbytes + buffers if part.has_buffers else nbytes for nbytes, part in pairs]
         # The same arrays mean the same sizes as before.
-        if not (self._last_node_bytes and all(map(operator.is_, sent, self._last_node_bytes))):
+        if not (
+            self._last_node_bytes
+            and all(map(operator.is_, sent, self._last_node_bytes, strict=False))
+        ):
             self._last_node_bytes = sent
             self._last_round_bytes = int(sum(sent[1:], sent[0]).sum())
             self.clock.set_sizes(graph, sent)

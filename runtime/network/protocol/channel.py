@@ -7,10 +7,7 @@ incarnation of each side, and is replaced when either restarts.
 
 from collections import deque
 from collections.abc import Callable
-from typing import Generic, TypeVar
 
-T = TypeVar("T")  # a sent item
-R = TypeVar("R")  # a received item
 WINDOW = 64  # the most messages in flight, and the most that are buffered out of order
 UNIT_BYTES = 2**20  # a longer message counts as several, for the window and acknowledgements
 WINDOW_BYTES = WINDOW * UNIT_BYTES
@@ -41,7 +38,7 @@ def describe_stall(waited_s: float) -> str:
     )
 
 
-class ReliableChannel(Generic[T, R]):
+class ReliableChannel[T, R]:
     """One end of a reliable channel, for both directions.
 
     Args:

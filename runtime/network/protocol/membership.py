@@ -10,7 +10,6 @@ number, by which messages from before that are recognised. Its slot is its index
 import math
 from collections import Counter, deque
 from collections.abc import Iterable
-from typing import Generic, TypeVar
 
 from offbeat.core.errors import OldIncarnation, StaleJob, UnknownJob, WrongNode
 from offbeat.runtime.experiment.engines import Liveness
@@ -18,7 +17,6 @@ from offbeat.runtime.network.protocol.channel import WINDOW
 from offbeat.runtime.network.protocol.neighbour import Neighbour
 from offbeat.runtime.network.protocol.slot import Member
 
-T = TypeVar("T")
 MAX_OFFENCES = 10  # invalid messages before a node is disconnected
 # A connection is closed when the penalties of consecutive rejected messages reach MAX_INVALID. A
 # stale message costs 1, since an honest node can have many in flight. An invalid one costs GRAVE.
@@ -196,7 +194,7 @@ def discount_stall(
                 other.excused = True
 
 
-class JobTable(Generic[T]):
+class JobTable[T]:
     """The outstanding jobs. A result counts once, and only from the member that has the job.
 
     A job gets a new number each time it is assigned. At all times, assigned = accepted + taken

@@ -4,13 +4,11 @@ import math
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from offbeat.runtime.network.protocol.channel import AHEAD, WINDOW, ReliableChannel
 from offbeat.runtime.network.protocol.downloads import ModelSender
 from offbeat.runtime.network.protocol.wire import PIECE_BYTES, Assembly, Frames, Received
-
-Remote = TypeVar("Remote")
 
 
 class Member:
@@ -103,7 +101,7 @@ class Member:
         }
 
 
-class PacedSender(ABC, Generic[Remote]):
+class PacedSender[Remote](ABC):
     """A protocol whose messages may have to wait for room on a connection's streams."""
 
     outbox: list[Any]

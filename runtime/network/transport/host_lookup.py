@@ -60,7 +60,7 @@ class HostLookup:
     def _look_up(self) -> None:
         try:
             found = socket.getaddrinfo(self.name, None, type=socket.SOCK_STREAM)
-        except (OSError, UnicodeError):
+        except OSError, UnicodeError:
             self.has_failed = True
             return
         # As libzmq does, prefer IPv6. But first try the address that is in use.

@@ -167,7 +167,7 @@ def _load(path: Path) -> tuple[bytes, bytes | None]:
 def _validate_key(key: str, where: str) -> None:
     try:
         good = len(z85.decode(key.encode())) == 32
-    except (ValueError, KeyError):
+    except ValueError, KeyError:
         good = False
     if not good:  # do not show the value, which may be a secret
         raise ConfigError(f"{where}: is not a CURVE key of 40 characters")

@@ -118,7 +118,7 @@ def describe_unknown_host(endpoint: str) -> str:
         return ""
     try:
         os_socket.getaddrinfo(host, None)
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return f"cannot resolve {host}"
     return ""
 

@@ -39,6 +39,6 @@ def choose_running_difference(dtype: np.dtype) -> Callable[[NDArray], None]:
     try:
         kernel = sparse._sparsetools.csr_matvecs
         subtract_by_rows(actual)
-    except (AttributeError, TypeError, ValueError):  # another SciPy, or an unsupported dtype
+    except AttributeError, TypeError, ValueError:  # another SciPy, or an unsupported dtype
         return subtract_by_columns
     return subtract_by_rows if np.array_equal(actual, expected) else subtract_by_columns

@@ -134,7 +134,7 @@ def replay(kind, arrivals, cycle_steps=STEPS):
 
 def simulate(method, optimizer, steps=N * STEPS, fleet="4 1..2", **settings):
     model, inputs, targets = make_problem()
-    datasets = [*map(TensorDataset, inputs, targets)]
+    datasets = [*map(TensorDataset, inputs, targets, strict=True)]
     task = offbeat.TorchTask(model, mse_loss, datasets, batch=12, sampling="passes")
     return offbeat.run(task, method, fleet, optimizer=optimizer, stop={"steps": steps}, **settings)
 

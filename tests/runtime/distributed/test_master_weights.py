@@ -167,7 +167,9 @@ def test_launch_refuses_master_weights_that_would_be_wrong(kind, method, text, t
 
 def simulate(kind, method):
     model, inputs, targets = make_problem()
-    task = offbeat.TorchTask(model, mse_loss, [*map(TensorDataset, inputs, targets)], batch=12)
+    task = offbeat.TorchTask(
+        model, mse_loss, [*map(TensorDataset, inputs, targets, strict=True)], batch=12
+    )
     options = {} if method.startswith(WITHOUT_GRAPH) else {"topology": "ring"}
     optimizer = partial(kind, lr=0.01)
     return offbeat.run(task, method, N, optimizer=optimizer, stop={"steps": 8}, **options).x

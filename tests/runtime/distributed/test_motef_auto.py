@@ -46,7 +46,9 @@ def train_script(rank, method, name, options):
 
 def simulate(method, name, options, **settings):
     model, inputs, targets = make_problem()
-    task = offbeat.TorchTask(model, mse_loss, [*map(TensorDataset, inputs, targets)], batch=8)
+    task = offbeat.TorchTask(
+        model, mse_loss, [*map(TensorDataset, inputs, targets, strict=True)], batch=8
+    )
     settings = {"fleet": N, "topology": "ring", "stop": {"steps": 8}} | settings
     return offbeat.run(task, method, optimizer={"name": name, **options}, **settings)
 

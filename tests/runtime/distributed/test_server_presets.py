@@ -35,7 +35,9 @@ def train_script(rank, method, name, options):
 
 def simulate(method, name="AdamW", options=ADAM, **settings):
     model, inputs, targets = make_problem()
-    task = offbeat.TorchTask(model, mse_loss, [*map(TensorDataset, inputs, targets)], batch=8)
+    task = offbeat.TorchTask(
+        model, mse_loss, [*map(TensorDataset, inputs, targets, strict=True)], batch=8
+    )
     work = {"work": "local-steps(steps=8)"} if method.startswith("dylu") else {}
     settings = {"fleet": N, "stop": {"steps": 16}} | work | settings
     return offbeat.run(task, method, optimizer={"name": name, **options}, **settings)

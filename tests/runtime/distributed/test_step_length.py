@@ -58,7 +58,7 @@ def simulate(method, optimizer=None, steps=STEPS, task=None, fleet=N, **settings
 
 def make_task(**options):
     model, inputs, targets = make_problem()
-    datasets = [*map(TensorDataset, inputs, targets)]
+    datasets = [*map(TensorDataset, inputs, targets, strict=True)]
     return offbeat.TorchTask(model, mse_loss, datasets, batch=12, sampling="passes", **options)
 
 

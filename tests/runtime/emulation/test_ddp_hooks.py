@@ -176,7 +176,7 @@ def test_all_processes_of_a_machine_apply_the_hook(tmp_path):
     stages = (POWER_SGD, NARROW), (BF16, NARROW)
     first = emulate(tmp_path, "2 1s", *stages, options=["--nproc-per-node", 2])
     last = torch.load(tmp_path / "results-3.pt")
-    assert list(map(find_distance, first, last)) == [0, 0]
+    assert list(map(find_distance, first, last, strict=True)) == [0, 0]
     (flat,) = emulate(tmp_path / "flat", "4 1s", stages[0])
     assert find_distance(first[0], flat) < 1e-4
 

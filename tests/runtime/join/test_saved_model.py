@@ -138,7 +138,7 @@ def run_peers(folder, nets):
             str(folder / "gossip.toml"), net, join, name=name, folder=folder / name
         )
 
-    together(*map(node, hosts, nets))
+    together(*map(node, hosts, nets, strict=True))
     return hosts
 
 

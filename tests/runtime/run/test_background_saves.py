@@ -167,7 +167,7 @@ def test_a_write_that_lasts_the_whole_run_saves_the_captured_state(
     assert LARGE_FROM_STEP <= found["step"] < STEPS / 2
     arrays = [{}, {}]
     del found["format"]
-    trees = list(map(extract_arrays, (expected, found), arrays))
+    trees = list(map(extract_arrays, (expected, found), arrays, strict=True))
     np.testing.assert_equal(trees[0], trees[1])
     np.testing.assert_equal(arrays[0], arrays[1])
     assert checkpoint.read(tmp_path / "checkpoint")[0]["step"] == STEPS

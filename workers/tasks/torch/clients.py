@@ -88,7 +88,7 @@ def _is_list_of_samples(item: Any) -> bool:
         return False
     try:
         return isinstance(item[0], tuple | list | Mapping)
-    except (LookupError, TypeError):  # a sample that cannot be indexed by position
+    except LookupError, TypeError:  # a sample that cannot be indexed by position
         return False
 
 

@@ -192,7 +192,7 @@ def _call_either_way(
 def _takes_two_arguments(function: MetricFunction) -> bool:
     try:
         declared = signature(function, follow_wrapped=False)
-    except (TypeError, ValueError):  # built-in functions may have no signature
+    except TypeError, ValueError:  # built-in functions may have no signature
         return True
     try:
         declared.bind(None, None)

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import NamedTuple, TypeVar, cast
+from typing import NamedTuple, cast
 
 import numpy as np
 import torch
@@ -31,7 +31,6 @@ from offbeat.workers.tasks.torch.scores import Hits
 
 __all__: list[str] = []
 
-Item = TypeVar("Item")
 
 JOINED_BYTES = 2**26  # the most outputs that are kept to compute the loss on all of them at once
 METRIC_BYTES = 2**29  # the same limit for a custom metric, which has no fallback
@@ -380,7 +379,7 @@ def split_rows(rows: NDArray, size: int) -> list[NDArray]:
     return np.array_split(rows, max(1, count))
 
 
-def divide(items: list[Item], count: int) -> list[list[Item]]:
+def divide[Item](items: list[Item], count: int) -> list[list[Item]]:
     """Return at most ``count`` consecutive, non-empty pieces of ``items``."""
     size = -(-len(items) // count)
     return [items[first : first + size] for first in range(0, len(items), size)]

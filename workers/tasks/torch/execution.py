@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, Literal, TypeVar
+from typing import TYPE_CHECKING, Any, Literal
 
 from threadpoolctl import threadpool_limits
 
@@ -18,8 +18,6 @@ if TYPE_CHECKING:
 
 __all__: list[str] = []
 
-Item = TypeVar("Item")
-Value = TypeVar("Value")
 Path = Literal["serial", "threads", "vmap", "legacy"]
 VMAP_FROM = 16  # number of workers from which a run considers vmap
 
@@ -64,7 +62,7 @@ class JobPool:
             size - 1, "offbeat-job", initializer=_set_threads, initargs=(threads,)
         )
 
-    def map(
+    def map[Item, Value](
         self, compute: Callable[["TorchModel", Item], Value], items: Sequence[Item]
     ) -> list[Value]:
         """Return ``compute(model, item)`` for each item, in order."""

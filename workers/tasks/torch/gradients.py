@@ -5,7 +5,7 @@ import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import cache, cached_property
-from typing import NamedTuple, TypeVar, cast
+from typing import NamedTuple, cast
 
 import torch
 from numpy.typing import NDArray
@@ -25,8 +25,6 @@ from offbeat.workers.tasks.torch.task_data import TaskData
 
 __all__: list[str] = []
 
-Item = TypeVar("Item")
-Value = TypeVar("Value")
 Vmapped = Callable[..., tuple[Tensor, Tensor]]
 
 log = logging.getLogger("offbeat")
@@ -93,7 +91,7 @@ class Gradients:
     def _fits_vmap(self) -> bool:
         return self.batch == "full" or self.shortcuts.fits_vmap(self.batch, self.workers)
 
-    def map_jobs(
+    def map_jobs[Item, Value](
         self, compute: Callable[[TorchModel, Seeded, Item], Value], items: Sequence[Item]
     ) -> list[Value]:
         """Return ``compute(model, seeded, item)`` for each item, in threads if the run has any."""

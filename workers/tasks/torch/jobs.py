@@ -3,7 +3,6 @@
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from typing import TypeVar
 
 from offbeat.workers.tasks.torch.execution import POOL
 from offbeat.workers.tasks.torch.model import TorchModel
@@ -11,8 +10,6 @@ from offbeat.workers.tasks.torch.samples import drawn, generators
 
 __all__: list[str] = []
 
-Item = TypeVar("Item")
-Value = TypeVar("Value")
 Seeded = Callable[[int], AbstractContextManager[None]]
 """``with seeded(number):`` seeds the global generators; batches are loaded within the block."""
 
@@ -20,7 +17,7 @@ MAX_CONFLICTS = 3  # after so many calls had to be repeated, a run stops using t
 _GENERATORS = threading.Lock()
 
 
-def map_jobs(
+def map_jobs[Item, Value](
     model: TorchModel,
     compute: Callable[[TorchModel, Seeded, Item], Value],
     items: Sequence[Item],

@@ -94,7 +94,7 @@ class LoaderProcesses:
         try:
             connection.send(request)
             reply: list[LoadedBatch] | str = pickle.loads(connection.recv_bytes())
-        except (EOFError, OSError):
+        except EOFError, OSError:
             raise LoaderError("it has ended, perhaps for lack of memory") from None
         except Exception as error:  # unpickling runs the user's code
             raise LoaderError(f"{type(error).__name__}: {error}") from error

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from copy import copy, deepcopy
 from functools import partial
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import numpy as np
 import torch
@@ -32,7 +32,6 @@ __all__: list[str] = []
 
 LOSS_PREFIX = "<loss>."  # before the names of the loss's own parameters and buffers
 Place = tuple[nn.Module, str]  # the submodule that holds a tensor, and its key there
-Function = TypeVar("Function")
 Arguments = Callable[[Any, Any], tuple[tuple[Any, ...], dict[str, Any]]]
 
 
@@ -524,7 +523,7 @@ def _unsynchronized(layers: Sequence[nn.SyncBatchNorm]) -> Iterator[None]:
             vars(layer).pop("forward", None)
 
 
-def move_function(function: Function, device: torch.device) -> Function:
+def move_function[Function](function: Function, device: torch.device) -> Function:
     """Return a loss, metric or augmentation whose tensors are on ``device``.
 
     A module is moved in place. A ``functools.partial`` with tensors, such as class weights, is made

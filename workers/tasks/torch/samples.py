@@ -279,7 +279,7 @@ class Samples:
 def _read_classes(read_target: Callable[[int], NDArray], rows: NDArray) -> NDArray | None:
     try:
         return classes(np.array([read_target(row) for row in rows.tolist()]))
-    except (TypeError, ValueError, RuntimeError, IndexError):  # the targets are no classes
+    except TypeError, ValueError, RuntimeError, IndexError:  # the targets are no classes
         return None
 
 
@@ -287,7 +287,7 @@ def _confirms(read_target: Callable[[int], NDArray], listed: NDArray, rows: NDAr
     """Return whether the samples in ``rows`` have the ``listed`` targets."""
     try:
         return all(np.array_equal(read_target(row), listed[row]) for row in rows.tolist())
-    except (TypeError, ValueError, RuntimeError):  # the targets are no arrays
+    except TypeError, ValueError, RuntimeError:  # the targets are no arrays
         return False
 
 

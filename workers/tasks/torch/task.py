@@ -15,12 +15,12 @@ import copy
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import cached_property, partial
-from typing import TYPE_CHECKING, Any, Literal, Self, TypeAlias, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Literal, Self, cast
 
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
-from offbeat.core.array_types import Array, ArrayT
+from offbeat.core.array_types import Array
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import Fraction, NonNegativeInt, PositiveInt, Seed, validated
 from offbeat.core.tensors import allocate_host, dtype_of, to_device, to_numpy
@@ -57,17 +57,15 @@ if TYPE_CHECKING:  # these import torch, which takes a second
     from offbeat.workers.tasks.torch.model import Objective, TorchModel
     from offbeat.workers.tasks.torch.shortcuts import Shortcuts
 
-    Module: TypeAlias = nn.Module
-    Dataset: TypeAlias = torch.utils.data.Dataset[Any] | Sequence[Any] | Mapping[Any, Any] | Samples
-    Generator: TypeAlias = torch.Generator
-    Labels: TypeAlias = ArrayLike
+    type Module = nn.Module
+    type Dataset = torch.utils.data.Dataset[Any] | Sequence[Any] | Mapping[Any, Any] | Samples
+    type Generator = torch.Generator
+    type Labels = ArrayLike
 else:  # the constructor's annotations are evaluated for validation, which must not import torch
     Module = Dataset = Generator = Labels = Any
 
 __all__ = ["TorchTask", "chunks"]
 
-Item = TypeVar("Item")
-Value = TypeVar("Value")
 
 DEFAULT_WORKERS = 10
 EVALUATED = 1024  # samples evaluated at a time with batch="full"
@@ -615,7 +613,7 @@ class TorchTask(Task):
         workers = np.concatenate([worker, np.tile([*last_draws], len(steps))])
         draws = np.concatenate([draw, np.add.outer(steps, [*last_draws.values()]).ravel()])
         jobs = self.rows(workers, draws), self.numbers(workers, draws), workers.tolist()
-        requests = list(map(self.task_data.request_job, *jobs))
+        requests = list(map(self.task_data.request_job, *jobs, strict=True))
         loader.expect(requests[: len(worker)], requests[len(worker) :])
 
     @synchronized
@@ -626,7 +624,9 @@ class TorchTask(Task):
     # -- Gradients -----------------------------------------------------------------------------
 
     @synchronized
-    def gradient(self, x: ArrayT, worker: NDArray, draw: NDArray) -> tuple[ArrayT, ArrayT]:
+    def gradient[ArrayT: Array](
+        self, x: ArrayT, worker: NDArray, draw: NDArray
+    ) -> tuple[ArrayT, ArrayT]:
         """Return the losses ``[k]`` and gradients ``[k, d]`` of k minibatches.
 
         Args:
@@ -639,7 +639,7 @@ class TorchTask(Task):
         return losses, gradients
 
     @synchronized
-    def full(self, x: ArrayT, worker: NDArray) -> tuple[ArrayT, ArrayT]:
+    def full[ArrayT: Array](self, x: ArrayT, worker: NDArray) -> tuple[ArrayT, ArrayT]:
         """Return the losses ``[k]`` and exact gradients ``[k, d]`` over each job's whole shard.
 
         Dropout is off. Within a job, BatchNorm uses batch statistics and updates its buffers.
@@ -653,7 +653,9 @@ class TorchTask(Task):
         return losses, gradients
 
     @synchronized
-    def hessian(self, x: ArrayT, v: ArrayT, worker: NDArray, draw: NDArray) -> ArrayT:
+    def hessian[ArrayT: Array](
+        self, x: ArrayT, v: ArrayT, worker: NDArray, draw: NDArray
+    ) -> ArrayT:
         """Return the minibatch Hessian-vector products ``[k, d]``, by double backpropagation."""
         jobs = self._select_jobs(worker, draw)
         products = self._gradients.multiply_hessians(self._as_tensor(x), self._as_tensor(v), jobs)
@@ -670,7 +672,9 @@ class TorchTask(Task):
         rows = self.rows(worker, draw)
         return Minibatches(rows, self.numbers(worker, draw), buffers, self.load_batches)
 
-    def _weight_results(self, x: ArrayT, worker: NDArray, *parts: "Tensor") -> tuple[ArrayT, ...]:
+    def _weight_results[ArrayT: Array](
+        self, x: ArrayT, worker: NDArray, *parts: "Tensor"
+    ) -> tuple[ArrayT, ...]:
         """Return tensors ``[k, ...]`` times the workers' weights; as arrays if ``x`` is one."""
         weights = self.worker_weights
         if weights is not None:
@@ -685,7 +689,7 @@ class TorchTask(Task):
             return [None] * len(worker)
         return [jobs.find_row(*job) for job in zip(worker.tolist(), draw.tolist(), strict=True)]
 
-    def map_jobs(
+    def map_jobs[Item, Value](
         self, compute: Callable[["TorchModel", "Seeded", Item], Value], items: Sequence[Item]
     ) -> list[Value]:
         """Return ``compute(model, seeded, item)`` for each item, in threads if the run has any."""

@@ -13,7 +13,7 @@ import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from logging import getLogger
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -33,7 +33,6 @@ if TYPE_CHECKING:
 
 __all__ = ["Calls", "trainable", "tried"]
 
-Result = TypeVar("Result")
 
 log = getLogger("offbeat")
 FEW = 8  # the maximum number of samples in a trial batch
@@ -353,7 +352,7 @@ def check_augmentation(trial: Trial, augment: Callable[[Batch], Batch]) -> None:
             batches.append(
                 attempt("augment(inputs, generator) fails", augment, _load_trial_batch(trial))
             )
-        if not all(map(_equal, leaves(batches[0]), leaves(batches[1]))):
+        if not all(map(_equal, leaves(batches[0]), leaves(batches[1]), strict=False)):
             raise ConfigError(
                 f"TorchTask: augment gives another batch each time. {DETERMINISM_ADVICE}"
             )
@@ -590,7 +589,7 @@ def _equal(one: Tensor, two: Tensor) -> bool:
     return bool((one - two).norm() <= CLOSE * one.norm()) or bool(one.isnan().any())
 
 
-def attempt(subject: str, call: Callable[..., Result], *args: object) -> Result:
+def attempt[Result](subject: str, call: Callable[..., Result], *args: object) -> Result:
     """Return ``call(*args)``. An exception becomes a ConfigError that begins with ``subject``."""
     try:
         return call(*args)

@@ -3,13 +3,10 @@
 import os
 from contextlib import suppress
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 
 from offbeat.core.errors import StorageError
-
-T = TypeVar("T")
 
 ATTEMPT = "attempt.json"
 CURRENT_BATCH = "batch.json"
@@ -64,7 +61,7 @@ def write_line(path: Path, value: object) -> None:
     overwrite_file(path, encode_line(value))
 
 
-def read_line(path: Path, kind: type[T]) -> T:
+def read_line[T](path: Path, kind: type[T]) -> T:
     """Return what ``write_line`` has written, or an empty value if a power cut has lost it."""
     with suppress(OSError, msgspec.MsgspecError):
         return msgspec.json.decode(path.read_bytes().partition(b"\n")[0], type=kind)

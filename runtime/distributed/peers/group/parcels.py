@@ -239,5 +239,5 @@ def _receive_or_end(connection: Connection) -> Any:
     """Return the next object from another process of this machine; None if that has ended."""
     try:
         return connection.recv()
-    except (EOFError, OSError):
+    except EOFError, OSError:
         return None

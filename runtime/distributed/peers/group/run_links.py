@@ -107,7 +107,7 @@ class RunLinks:
         if self._emulation is not None:
             return EmulatedLinks(self._emulation, launch.index)
         return PeerLinks(
-            list(map(PeerAddress, launch.names, launch.endpoints)),
+            list(map(PeerAddress, launch.names, launch.endpoints, strict=True)),
             launch.index,
             launch.bind,
             Path(launch.keys) if launch.keys else None,

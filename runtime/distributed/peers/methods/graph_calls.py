@@ -6,7 +6,7 @@ This is the script's side. ``rounds/graph_updates.py`` describes the calls and t
 import zlib
 from collections.abc import Callable
 from functools import partial
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from torch import Tensor
 
@@ -25,8 +25,6 @@ from offbeat.runtime.distributed.rounds.mailbox import Handover
 from offbeat.runtime.distributed.rounds.notes import UNKNOWN_SPEED, Speed
 from offbeat.runtime.distributed.state.run_position import RunPosition
 from offbeat.runtime.distributed.steppers.gossip_transport import GraphOutdated
-
-T = TypeVar("T")
 
 
 class Answer(NamedTuple):
@@ -110,7 +108,7 @@ class GraphCalls:
             raise GraphOutdated
         return answers[0]
 
-    def wait_in_graph(self, decide: Callable[[], T | None]) -> T:
+    def wait_in_graph[T](self, decide: Callable[[], T | None]) -> T:
         """Return the first result of ``decide`` in the first process, or raise GraphOutdated."""
 
         def decide_or_interrupt() -> list[T] | None:

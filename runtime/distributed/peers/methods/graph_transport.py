@@ -1,7 +1,7 @@
 """The transport of a gossip node under ``offbeat launch``, which waits only for neighbours."""
 
 from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
-from typing import NamedTuple, TypeVar, cast
+from typing import NamedTuple, cast
 
 import msgspec
 import numpy as np
@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from offbeat.core import clock
-from offbeat.core.array_types import ArrayT
+from offbeat.core.array_types import Array
 from offbeat.core.errors import PeerError
 from offbeat.core.tensors import is_tensor, to_numpy
 from offbeat.runtime.allreduce.quorum.attempt import order_receivers
@@ -21,8 +21,6 @@ from offbeat.runtime.distributed.peers.methods.graph_calls import GraphCalls
 from offbeat.runtime.distributed.reporting.journal import MeanArrived, RoundEntered, journal
 from offbeat.runtime.distributed.rounds.graph_messages import NodeJob, OpenPost
 from offbeat.runtime.messaging.items import Item
-
-T = TypeVar("T")
 
 # An item of a message on a link: whether it is a plain vector, and its bytes.
 PackedItem = tuple[bool, memoryview] | None
@@ -133,7 +131,7 @@ class GraphTransport:
         # The other processes get them pickled.
         return {node: None if data is None else bytes(data) for node, data in messages.items()}
 
-    def _wait(self, numbers: Collection[int], decide: Callable[[], T | None]) -> T:
+    def _wait[T](self, numbers: Collection[int], decide: Callable[[], T | None]) -> T:
         """Wait for these posts, and count the time for the neighbour whose message comes last."""
         messages, began_s = self._messages, clock.read_s()
 
@@ -189,7 +187,7 @@ class GraphTransport:
 
     # -- All nodes ---------------------------------------------------------------------------------
 
-    def compute_mean(self, vector: ArrayT) -> ArrayT:
+    def compute_mean[ArrayT: Array](self, vector: ArrayT) -> ArrayT:
         mean = self._calls.average_in_step(torch.as_tensor(vector).clone())
         return cast(ArrayT, mean if is_tensor(vector) else mean.numpy())
 

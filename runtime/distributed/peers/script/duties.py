@@ -1,17 +1,15 @@
 """Commands that a machine's first process broadcasts to the others in ``PeerSession.wait``."""
 
 from enum import Enum
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 from offbeat.core.array_types import Array
 from offbeat.runtime.allreduce.quorum.healing import OpenRequest
 from offbeat.runtime.allreduce.quorum.snapshots import Snapshot
 from offbeat.runtime.distributed.peers.thread.applied_rounds import AppliedRound
 
-T = TypeVar("T")
 
-
-class Unshared(Generic[T]):
+class Unshared[T]:
     """A field of a command that is not broadcast: the other processes receive None."""
 
     def __init__(self, value: T | None = None) -> None:
@@ -55,7 +53,7 @@ class SkipStage(NamedTuple):
     ends: dict[int, int]
 
 
-class EndWait(NamedTuple, Generic[T]):
+class EndWait[T](NamedTuple):
     """Return a value to the script."""
 
     value: T | None

@@ -85,7 +85,7 @@ def connect_machine(
             links = EmulatedLinks(emulation, launch.index)
         else:
             links = PeerLinks(
-                list(map(PeerAddress, launch.names, launch.endpoints)),
+                list(map(PeerAddress, launch.names, launch.endpoints, strict=True)),
                 launch.index,
                 launch.bind,
                 Path(launch.keys) if launch.keys else None,

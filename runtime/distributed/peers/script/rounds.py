@@ -2,7 +2,6 @@
 
 import math
 from collections.abc import Callable, Sequence
-from typing import TypeVar
 
 import numpy as np
 
@@ -18,8 +17,6 @@ from offbeat.runtime.distributed.rounds.contract import UpdateSource
 from offbeat.runtime.distributed.rounds.mailbox import EarlyUpdate, Handover
 from offbeat.runtime.distributed.rounds.updates import Updates
 from offbeat.runtime.run.loop_graphs import describe_graph
-
-T = TypeVar("T")
 
 LONG_SHARE = 0.1  # an update above this share of the model's norm may be corrupt
 MAX_BAD_UPDATES = 5  # after this many non-finite updates in a row, the model counts as damaged
@@ -132,7 +129,7 @@ class PeerRounds:
             lambda: is_done() or self._session.script.pending is not None or None, is_for_batch=True
         )
 
-    def wait_for(self, decide: Callable[[], T | None]) -> T | None:
+    def wait_for[T](self, decide: Callable[[], T | None]) -> T | None:
         """Return the first result of ``decide``; None if the machine leaves or loads a state."""
         session = self._session
 

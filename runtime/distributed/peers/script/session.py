@@ -20,7 +20,6 @@ from contextlib import contextmanager
 from enum import Enum, auto
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 import numpy as np
 import torch
@@ -78,7 +77,6 @@ from offbeat.runtime.emulation.turns import EmulatedCondition
 
 log = logging.getLogger("offbeat")
 
-T = TypeVar("T")
 
 INTERRUPTED = 130
 PAUSE_S = 0.1  # a waiting process checks for signals at this interval
@@ -267,7 +265,7 @@ class PeerSession:
 
     # -- Waiting ---------------------------------------------------------------------------------
 
-    def wait(
+    def wait[T](
         self, decide: Callable[[], T | None], is_for_batch: bool = False, is_turn: bool = False
     ) -> T | None:
         """Apply rounds and serve peers, until ``decide`` returns a value in the leader.
@@ -305,7 +303,7 @@ class PeerSession:
                     self.leave_for_sigterm()
         return None
 
-    def _choose_duty(
+    def _choose_duty[T](
         self, decide: Callable[[], T | None], limit: int, is_turn: bool, began_s: float
     ) -> Duty | EndWait[T]:
         """Return the most urgent duty. Without one, pause briefly and return ``Action.WAIT``."""

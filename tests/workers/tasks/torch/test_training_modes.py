@@ -57,7 +57,7 @@ def token_losses(z, y):
     "loss",
     [
         lambda z, y: (token_losses(z, y).sum(1) / (y >= 0).sum(1)).mean(),
-        lambda z, y: sum(map(F.cross_entropy, z, y)) / len(y),
+        lambda z, y: sum(map(F.cross_entropy, z, y, strict=True)) / len(y),
         lambda z, y: (
             sum(a[b >= 0].mean() for a, b in zip(token_losses(z, y), y, strict=True)) / len(y)
         ),
