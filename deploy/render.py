@@ -38,7 +38,6 @@ CUDA_BUILD = "cu126"  # torch's build for that image
 # a driver for CUDA 13.
 FIRST_CUDA_13_TORCH = (2, 15)
 CUDA_13_BASE = "nvidia/cuda:13.2.1-base-ubuntu24.04"
-FIRST_RAY_WITH_TOKENS = (2, 52)
 FIRST_RAY_REQUIRING_TOKEN = (2, 61)
 RAY_SHUTDOWN_S = 5  # of a pod's grace time, for Ray to end its processes after the drain
 # Slurm jobs choose among PORTS ports from FIRST_PORT on, which lie below the ephemeral ports.
@@ -361,12 +360,9 @@ def kuberay(
             always on from Ray 2.61, which does not start without a token.
     """
     ray = version("ray")
-    if token_auth and _read_release("ray") < FIRST_RAY_WITH_TOKENS:
-        raise ConfigError(
-            f"--token-auth needs Ray 2.52 or newer, not {ray}. Upgrade it here, or pass "
-            "--no-token-auth, with which any pod can run code on the cluster."
-        )
-    values = _make_container_values(plan, image) | _check_resources(plan, cpus, memory, storage)
+    values: dict[str, Any] = _make_container_values(plan, image) | _check_resources(
+        plan, cpus, memory, storage
+    )
     if plan.launch_options:  # KubeRay rounds a pod's CPUs up, and a machine takes them all
         options = "--out", f"/run-folder/{plan.name}", "--grace-s", str(values["grace_s"])
         values["command"] = plan.launch_fleet(math.ceil(float(values["cpus"])), options=options)

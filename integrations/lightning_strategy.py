@@ -358,7 +358,7 @@ class DistributedStrategy(DDPStrategy):
         Of the machines that share its folder under ``offbeat launch``, only one does.
         """
         if checkpoint.get("optimizer_states"):  # else only the weights are saved
-            states = [None] * self.world_size if self.is_global_zero else None
+            states: list[Any] | None = [None] * self.world_size if self.is_global_zero else None
             own = self._final_state or self._copy_rank_state()
             dist.gather_object(own, states, dst=0, group=open_host_group())
             checkpoint = checkpoint | {RANKS_KEY: states}

@@ -157,7 +157,7 @@ class Natural(Compressor):
             noise = move_like(x, drawn.view(signed))
             noise += numbers
             noise >>= mantissa
-            code[piece] = noise  # type: ignore[assignment]
+            code[piece] = noise
         code &= 2**bits - 1  # the shift has repeated the sign
         message = Powers(to_numpy(code).view(np.uint16), dtype_of(x))
         if not message.is_finite():

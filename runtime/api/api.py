@@ -733,7 +733,7 @@ def _run_loop(
             records.close()
             engine.close()
     facts = engine.facts()
-    job_s = records.busy_s.sum() / max(1, records.done.sum())
+    job_s = records.busy_s.sum() / max(1, int(records.done.sum()))
     notes += describe_missing_costs(experiment, float(job_s))
     if (samples := engine.count_samples()) is not None:
         facts |= summarize_shares(samples, records.done)

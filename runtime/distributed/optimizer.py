@@ -38,7 +38,7 @@ from offbeat.topologies.convert import TopologyLike
 
 _numbers = itertools.count()  # of the wrappers
 
-BatchSource = Iterable[Batch] | Callable[[], Batch]
+type BatchSource[Batch] = Iterable[Batch] | Callable[[], Batch]
 
 
 def _share(name: str) -> Any:

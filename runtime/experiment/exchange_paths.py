@@ -257,7 +257,9 @@ def charge_path(
     if name in costs.methods:
         methods = costs.methods | {name: costs.methods[name] | changes}
         return replace(fleet, costs=replace(costs, methods=methods))
-    return replace(fleet, costs=Costs(**costs.table() | changes))
+    table = costs.table()
+    table.update(changes)
+    return replace(fleet, costs=Costs(**table))
 
 
 def count_replicated_s(fleet: Fleet, method: Algorithm, deployment: Deployment) -> float:

@@ -15,6 +15,7 @@ from weakref import WeakKeyDictionary
 from offbeat.core.errors import ComputeError, OffbeatError, is_raised_by_script
 from offbeat.core.interfaces import follow_nccl_interface
 from offbeat.runtime.compute.source import log
+from offbeat.runtime.distributed.comm.groups import create_group
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -56,7 +57,7 @@ def _acquire_groups(group: ProcessGroup) -> _OwnGroups:
         own = _OwnGroups(own.heartbeat, own.control)
     else:
         ranks = dist.get_process_group_ranks(group)
-        new_group = partial(dist.new_group, ranks, backend="gloo", use_local_synchronization=True)
+        new_group = partial(create_group, ranks, backend="gloo", use_local_synchronization=True)
         with follow_nccl_interface():
             heartbeat = new_group(timeout=timedelta(seconds=MEET_S))
             own = _OwnGroups(heartbeat, new_group(timeout=FOREVER))

@@ -12,6 +12,7 @@ from collections import deque
 from collections.abc import Generator, Sequence
 from contextlib import ExitStack, closing
 from pathlib import Path
+from typing import Any
 
 from offbeat.core import system
 from offbeat.core.errors import OffbeatError
@@ -252,7 +253,12 @@ def _read_results(folder: Path) -> Line:
     settings = read_toml(folder / "experiment.toml")
     final = parse_json((folder / "summary.json").read_bytes(), folder)
     rows = drop_repeated_steps(read_rows(folder / "metrics.jsonl"))
-    common = {"reason": final["reason"], "histogram": [1], "topology": None, "splits": {}}
+    common: dict[str, Any] = {
+        "reason": final["reason"],
+        "histogram": [1],
+        "topology": None,
+        "splits": {},
+    }
     common["first_step"] = final.get("first_step", 0)
     return common | {"recorded": settings} | describe_loop_run(folder, settings, rows, final)
 

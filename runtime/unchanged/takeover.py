@@ -17,7 +17,7 @@ from offbeat.algorithms.base import ALGORITHMS, get_method_name, is_torch_ddp
 from offbeat.algorithms.gossip.ddp_hooks import find_hook
 from offbeat.core.errors import ConfigError
 from offbeat.runtime.distributed.checks.ownership import taken_over
-from offbeat.runtime.distributed.comm.groups import list_connected_ranks
+from offbeat.runtime.distributed.comm.groups import create_group, list_connected_ranks
 from offbeat.runtime.distributed.model.optimizer_set import list_parameter_ids
 from offbeat.runtime.distributed.peers.launch_settings import read_launch_settings
 from offbeat.runtime.distributed.torch_internals import (
@@ -118,7 +118,7 @@ class Takeover:
         if self.launch is None:
             return None
         if dist.group.WORLD not in self._machine_groups:
-            self._machine_groups[dist.group.WORLD] = dist.new_group(list_connected_ranks())
+            self._machine_groups[dist.group.WORLD] = create_group(list_connected_ranks())
         return self._machine_groups[dist.group.WORLD]
 
     def add_wrapper(self, wrapper: DistributedDataParallel) -> None:

@@ -90,7 +90,8 @@ class TorchDDPTraining(Training):
         }
         records.follow(self._status, settings, lambda: Progress(0, {}))
         self._status.run_step = first_step
-        table = describe_loop(settings, len(launch.names)) | {"balance": "none"}
+        table = describe_loop(settings, len(launch.names))
+        table["balance"] = "none"
         if launch.emulation:
             self._ring = EmulatedRing(launch, model, arguments)
             self.pacer = self._ring.pacer

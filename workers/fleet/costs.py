@@ -70,7 +70,8 @@ class Costs:
 
     def for_method(self, name: str) -> "Costs":
         """Return the costs of the method with that registered name."""
-        return Costs(**self.table() | {"methods": {}} | self.methods.get(name, {}))
+        table: dict[str, Any] = self.table() | {"methods": {}} | self.methods.get(name, {})
+        return Costs(**table)
 
     def without_compression(self) -> "Costs":
         """Return the costs of a method that sends its vectors as they are."""

@@ -9,7 +9,7 @@ from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from heapq import heappop, heappush
-from typing import Annotated, Any, Literal, NamedTuple
+from typing import Annotated, Any, Literal, NamedTuple, TypeVar
 
 from pydantic import BeforeValidator, Discriminator, Field, Tag
 
@@ -43,6 +43,7 @@ def _classify_table(given: object) -> str:
     return "matrix" if given and isinstance(given[0], list) else "list"
 
 
+T = TypeVar("T")
 Table = Annotated[
     Annotated[T, Tag("number")]
     | Annotated[list[T], Tag("list")]

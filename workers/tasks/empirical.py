@@ -235,7 +235,7 @@ class EmpiricalRisk(Task):
         if noise:
             if not isinstance(a, np.ndarray) or (self.spec and self.spec.options.get("intercept")):
                 raise ConfigError("Noise on the inputs needs dense data and no intercept.")
-            a = a + noise * rng(draw, "inputs").standard_normal(a.shape).astype(a.dtype)
+            a = a + noise * np.asarray(rng(draw, "inputs").standard_normal(a.shape), a.dtype)
         return self.model.hits(x, *self._copy_if_custom(a, y))
 
     def evaluate(self, x: NDArray) -> dict[str, float]:

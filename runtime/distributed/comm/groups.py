@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
 from itertools import product
-from typing import Any, TypedDict
+from typing import Any, TypedDict, cast
 from weakref import WeakKeyDictionary
 
 import torch
@@ -72,14 +72,17 @@ def list_connected_ranks() -> list[int]:
     return getattr(dist.group.WORLD, "machine_ranks", None) or list(range(dist.get_world_size()))
 
 
+def create_group(*arguments: Any, **options: Any) -> dist.ProcessGroup:
+    """Call ``dist.new_group`` for a group that includes this rank."""
+    return cast(dist.ProcessGroup, dist.new_group(*arguments, **options))
+
+
 def open_host_group() -> dist.ProcessGroup:
     """Return a gloo group of those ranks, which is not the user's. Every rank must call it."""
     world = dist.group.WORLD
     if world not in _host_groups:
         with follow_nccl_interface():
-            _host_groups[world] = dist.new_group(
-                list_connected_ranks(), find_timeout(world), "gloo"
-            )
+            _host_groups[world] = create_group(list_connected_ranks(), find_timeout(world), "gloo")
     return _host_groups[world]
 
 
@@ -93,6 +96,7 @@ def borrow_group(members: list[list[int]], like: dist.ProcessGroup) -> dist.Proc
     spare = _spare_groups.setdefault(dist.group.WORLD, {}).setdefault(repr((members, settings)), [])
     with follow_nccl_interface():
         group = spare.pop() if spare else dist.new_subgroups_by_enumeration(members, **settings)[0]
+    assert isinstance(group, dist.ProcessGroup)  # each rank is a member of one
     _borrowed[group] = spare
     return group
 

@@ -356,9 +356,7 @@ class Transport:
             if entries.stop > entries.start:
                 self.broadcast(tensor[entries], source, stops_host=False)
 
-    def start_collective(
-        self, collective: Callable[..., dist.Work], *tensors: Any
-    ) -> PostedTransfers:
+    def start_collective(self, collective: Callable[..., Any], *tensors: Any) -> PostedTransfers:
         """Start a collective of ``torch.distributed``, whose memory lives until it is finished."""
         exchange = PostedTransfers(
             self.group, {self.index: tensors}
@@ -374,7 +372,8 @@ class Transport:
         """Start to exchange pieces of these lengths. The caller keeps both tensors alive."""
         if self._has_host_backend:  # torch's function needs a whole process group
             return self.group.alltoall_base(target, source, received, sent)
-        return dist.all_to_all_single(target, source, received, sent, self.group, async_op=True)
+        work = dist.all_to_all_single(target, source, received, sent, self.group, async_op=True)
+        return cast(dist.Work, work)
 
     def start_all_gather(self, rows: list[Tensor], own: Tensor) -> dist.Work:
         """Start to fill ``rows`` with each node's tensor. The caller keeps them all alive."""

@@ -54,7 +54,7 @@ class RoundMethod[DetailT](ABC):
             detail: What else the method needs for the step, such as the learning rate.
         """
 
-    def finish_means(self) -> None:
+    def finish_means(self) -> None:  # noqa: B027
         """Bring the parameters up to date, after one or more calls of ``apply_mean``."""
 
     @property
@@ -90,7 +90,7 @@ class RoundMethod[DetailT](ABC):
         """Return the state that a peer needs in addition to the model and the optimisers."""
         return {}
 
-    def load_shared(self, state: dict[str, Any] | None) -> None:
+    def load_shared(self, state: dict[str, Any] | None) -> None:  # noqa: B027
         """Continue from what a peer's ``read_shared`` returned, after the model was loaded.
 
         If ``state`` is None, start from this replica's own model.
@@ -100,10 +100,10 @@ class RoundMethod[DetailT](ABC):
         """Return the state that describes this replica's data. It is saved, but never copied."""
         return {}
 
-    def load_own(self, state: dict[str, Any]) -> None:
+    def load_own(self, state: dict[str, Any]) -> None:  # noqa: B027
         """Load what ``read_own`` returned, after the shared state of the same save."""
 
-    def flush(self) -> None:
+    def flush(self) -> None:  # noqa: B027
         """Hand over the local steps that are not part of any update yet."""
 
     def estimate_pace(self) -> tuple[int, float | None]:

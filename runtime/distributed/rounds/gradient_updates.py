@@ -177,7 +177,7 @@ class GradientUpdates(Updates[GradientDetail]):
         return deadline_s if is_requested or may_join_unrequested else math.inf
 
     def dump_state(self) -> Any:
-        tree = self._round.state() | {"contributors": {"dict": []}}
+        tree: dict[str, Any] = self._round.state() | {"contributors": {"dict": []}}
         return tree, msgspec.msgpack.encode((self._held, self._speeds))
 
     def load_state(self, state: Any) -> None:

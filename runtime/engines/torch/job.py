@@ -23,6 +23,7 @@ from offbeat.core.errors import ComputeError, ConfigError, is_raised_by_script
 from offbeat.core.interfaces import follow_nccl_interface
 from offbeat.core.logs import log
 from offbeat.runtime.distributed.comm.groups import (
+    create_group,
     find_timeout,
     get_group_settings,
     get_group_store,
@@ -74,7 +75,7 @@ class TorchrunJob(RankGroup):
         # The others wait in this group while rank 0 evaluates, so its timeout is never shortened.
         timeout = max(find_timeout(dist.group.WORLD), dist.default_pg_timeout)
         with follow_nccl_interface():
-            self._calls: dist.ProcessGroup = dist.new_group(backend="gloo", timeout=timeout)
+            self._calls: dist.ProcessGroup = create_group(backend="gloo", timeout=timeout)
         self._messages: Any = None
         self._store = get_group_store(self._calls)
         key = [f"offbeat/failure/{secrets.token_hex(8)}"]
@@ -193,7 +194,7 @@ class TorchrunJob(RankGroup):
         if self.rank != 0:
             self._send(gpu, 0)
             with follow_nccl_interface():
-                return dist.new_group(**self._receive(0))
+                return create_group(**self._receive(0))
         gpus = list(filter(None, [gpu, *map(self._receive, range(1, self._size))]))
         if len(set(gpus)) < len(gpus):
             log.warning('engine = "torch": some ranks share a GPU, so all use gloo and not NCCL.')
@@ -203,7 +204,7 @@ class TorchrunJob(RankGroup):
         for rank in range(1, self._size):
             self._send(settings, rank)
         with follow_nccl_interface():
-            return dist.new_group(**settings)
+            return create_group(**settings)
 
     def _call_node(self, method: str, arguments: tuple[Any, ...]) -> Any:
         if self._node is None:

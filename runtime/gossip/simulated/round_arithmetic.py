@@ -307,7 +307,7 @@ def _count_all_receivers(topology: Topology) -> NDArray:
     """Return, for each node, how many others receive from it in any round."""
     if topology.period is None:
         return np.full(topology.n, topology.n - 1)
-    union = sum(abs(topology.matrix(k)) for k in range(topology.period))
+    union: Any = sum(abs(topology.matrix(k)) for k in range(topology.period))
     union.setdiag(0)
     union.eliminate_zeros()
     return np.bincount(union.nonzero()[1], minlength=topology.n)

@@ -475,5 +475,6 @@ def restore_generators(states: GeneratorStates) -> None:
 
     torch_state, words, position, python_state = states
     torch.default_generator.set_state(torch.frombuffer(bytearray(torch_state), dtype=torch.uint8))
-    np.random.set_state(("MT19937", np.frombuffer(words, np.uint32), *position))
+    numpy_state: Any = "MT19937", np.frombuffer(words, np.uint32), *position
+    np.random.set_state(numpy_state)
     random.setstate(python_state)

@@ -86,6 +86,6 @@ def _hash_tensors(tensors: list["Tensor"]) -> str:
     if 0 < norm < np.inf:
         positions = np.arange(len(values))
         projections = [np.cos(one * positions) @ values / norm for one in FREQUENCIES]
-        rounded = [round(100 * one) for one in (np.log(norm), *projections)]
+        rounded = [round(100 * float(one)) for one in (np.log(norm), *projections)]
         digest.update(repr(rounded).encode())
     return digest.hexdigest()

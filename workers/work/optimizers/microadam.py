@@ -113,7 +113,7 @@ class MicroAdam(InnerOptimizer):
         lib = get_namespace(y)
         num_blocks, size = self._plan_blocks(d)
         a = read(rest, scales).reshape(k, -1)
-        a[:, :d] += g  # type: ignore[assignment]
+        a[:, :d] += g
         blocks = a.reshape(k * num_blocks, size)
         top = _find_largest(blocks, values.shape[3]).reshape(k, num_blocks, -1)
         for block, quotas in divide_places(tensors, size, values.shape[3]).items():

@@ -201,7 +201,7 @@ class _Trials:
         weight, options = torch.nn.Parameter(start.clone()), self._options | changes
         cls = type(self._optimizer)
         known = vars(self._optimizer) | options
-        arguments = {
+        arguments: dict[str, Any] = {
             name: known[name]
             for name in inspect.signature(cls).parameters
             if isinstance(known.get(name, cls), int | float | str | tuple | list | None)

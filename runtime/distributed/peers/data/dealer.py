@@ -112,14 +112,14 @@ class BatchTurn(NamedTuple):
     Attributes:
         reserved: Its reserved batches.
         stop_step: The step at which the run stops.
-        count: How many batches each process takes.
+        batches: How many batches each process takes.
         epoch_end: The first batch after the script's epoch, if the machines are not in lock step.
     """
 
     is_due: bool
     reserved: list[int]
     stop_step: int
-    count: int
+    batches: int
     epoch_end: int
 
 
@@ -275,14 +275,14 @@ class LedgerDealer:
         if not turn.is_due:
             return None
         if isinstance(feed, LoaderFeed):
-            self._begin_own_batches(feed, turn.count)
-            return [0] * turn.count
+            self._begin_own_batches(feed, turn.batches)
+            return [0] * turn.batches
         assert isinstance(feed, DealtFeed)
-        numbers = turn.reserved[: turn.count * island.size]
+        numbers = turn.reserved[: turn.batches * island.size]
         self._state.files.note_batches(list(map(feed.name_batch, numbers)))
         upcoming = turn.reserved[island.rank :: island.size]
         feed.expect(upcoming)
-        return upcoming[: turn.count]
+        return upcoming[: turn.batches]
 
     def _begin_own_batches(self, feed: LoaderFeed, count: int) -> None:
         files = self._state.files
@@ -397,16 +397,16 @@ class LedgerDealer:
         requests, processes = self._session.member.requests, self._session.island.size
         if turn is None:
             return None
-        if turn.is_due and sampler and len(turn.reserved) < turn.count * processes:
-            requests.needs = sampler, turn.count * processes
+        if turn.is_due and sampler and len(turn.reserved) < turn.batches * processes:
+            requests.needs = sampler, turn.batches * processes
             return None
         requests.needs = "", 0
         if not turn.is_due:
             return turn
         left = sum(number < turn.epoch_end for number in turn.reserved)
         if request.is_divided and 0 < left < len(turn.reserved):
-            turn = turn._replace(count=min(turn.count, math.ceil(left / processes)))
-        numbers, share = turn.reserved[: turn.count * processes], turn.count / request.size
+            turn = turn._replace(batches=min(turn.batches, math.ceil(left / processes)))
+        numbers, share = turn.reserved[: turn.batches * processes], turn.batches / request.size
         requests.batches.append(TakenBatch(self.position.step, sampler, numbers, share))
         self._session.mailbox.batch_began_s = clock.read_s()
         return turn

@@ -132,7 +132,7 @@ class LinkGroup(dist.ProcessGroup):
         store: dist.Store,
         timeout: timedelta,
     ) -> None:
-        super().__init__(ranks.index(courier.rank), len(ranks))  # type: ignore[call-arg]
+        super().__init__(ranks.index(courier.rank), len(ranks))
         self._courier = courier
         self._ranks = ranks
         self._series = series
