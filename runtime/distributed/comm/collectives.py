@@ -5,7 +5,6 @@ the first ``observe`` wraps the methods of ``ProcessGroup``, through which ``tor
 makes them all. Without an observer, the wrappers only forward.
 """
 
-import gc
 import sys
 import threading
 from collections.abc import Callable, Iterator
@@ -39,7 +38,6 @@ class _ThreadState(threading.local):
 
 _thread = _ThreadState()
 _calling_threads: set[int] = set()  # those that have made a collective call on the default group
-_frames_lock = threading.Lock()
 _readers: list[Callable[[str, list[torch.Tensor]], None]] = []
 
 
@@ -125,22 +123,6 @@ class CollectiveCounter:
 
 def find_blocking_call(thread: int) -> FrameType | None:
     """Return the call of ``torch.distributed`` that a thread is in."""
-    frame = _get_current_frames().get(thread)
+    frame = sys._current_frames().get(thread)
     module = frame and frame.f_globals.get("__name__")
     return frame if module == "torch.distributed.distributed_c10d" else None
-
-
-def _get_current_frames() -> dict[int, FrameType]:
-    """Return each thread's innermost frame, without collecting garbage meanwhile.
-
-    Python before 3.12 may collect while it holds the lock on its list of threads. If a destructor
-    then releases the GIL to a thread that needs that lock, the process deadlocks.
-    """
-    with _frames_lock:
-        was_enabled = gc.isenabled()
-        gc.disable()
-        try:
-            return sys._current_frames()
-        finally:
-            if was_enabled:
-                gc.enable()

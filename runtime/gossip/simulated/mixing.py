@@ -84,10 +84,7 @@ def _rounds_products(x: "torch.Tensor") -> bool:
 
     if not (x.is_cuda and x.dtype == torch.float32):
         return False
-    settings = torch.backends.cuda.matmul
-    if hasattr(settings, "fp32_precision"):  # since torch 2.9
-        return bool(settings.fp32_precision == "tf32")
-    return bool(settings.allow_tf32)
+    return bool(torch.backends.cuda.matmul.fp32_precision == "tf32")
 
 
 def scale_rows(weights: NDArray, rows: Array) -> Array:

@@ -3,7 +3,6 @@
 import functools
 from typing import Any
 
-import torch
 import torch.distributed as dist
 from torch.distributed import device_mesh, distributed_c10d
 from torch.distributed.fsdp import FullyShardedDataParallel
@@ -24,9 +23,6 @@ def map_distributed(mapping: DeviceMapping) -> None:
     if not mapping.gpus:
         answer_script(dist, "is_nccl_available", lambda: True)
         batch_norm.synchronize_on_cpu(mapping)
-    if torch.__version__ < "2.9":
-        for module in MODULES:
-            emulate_averages(module)
 
 
 def _map_groups(mapping: DeviceMapping) -> None:
@@ -69,47 +65,3 @@ def _map_wrappers(mapping: DeviceMapping) -> None:
     convert_argument(ddp, "__init__", "output_device", 3, map_output_device)
     convert_argument(FullyShardedDataParallel, "__init__", "device_id", None, mapping.map_device)
     convert_argument(device_mesh.DeviceMesh, "__init__", "device_type", 1, mapping.map_device)
-
-
-def emulate_averages(module: Any) -> None:
-    """Give ``ReduceOp.AVG`` to the gloo of an older torch, as the sum of divided inputs."""
-    all_reduce, reduce = module.all_reduce, module.reduce
-    reduce_scatter_tensor = module.reduce_scatter_tensor
-    total, average = dist.ReduceOp.SUM, dist.ReduceOp.AVG
-
-    def all_reduce_any(
-        tensor: torch.Tensor, op: Any = total, group: Any = None, async_op: bool = False
-    ) -> Any:
-        if op == average:
-            tensor.detach().div_(dist.get_world_size(group))
-            op = total
-        return all_reduce(tensor, op, group, async_op)
-
-    def reduce_any(
-        tensor: torch.Tensor,
-        dst: Any = None,
-        op: Any = total,
-        group: Any = None,
-        async_op: bool = False,
-        **options: Any,
-    ) -> Any:
-        if op == average:
-            share = tensor.detach() / dist.get_world_size(group)
-            tensor = tensor.detach().copy_(share) if dist.get_rank() == dst else share
-            op = total
-        return reduce(tensor, dst, op, group, async_op, **options)
-
-    def reduce_scatter_any(
-        output: torch.Tensor,
-        input: torch.Tensor,
-        op: Any = total,
-        group: Any = None,
-        async_op: bool = False,
-    ) -> Any:
-        if op == average:
-            input = input / dist.get_world_size(group)
-            op = total
-        return reduce_scatter_tensor(output, input, op, group, async_op)
-
-    module.all_reduce, module.reduce = all_reduce_any, reduce_any
-    module.reduce_scatter_tensor = reduce_scatter_any

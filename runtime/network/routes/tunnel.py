@@ -183,8 +183,6 @@ class _TunnelEnd(TransportRoute, ABC):
 
     async def _post_or_drop(self, *frames: bytes) -> None:
         """Send a message, or drop it if the relay is unreachable."""
-        # Python 3.11's asyncio.wait_for loses a cancellation that arrives as the send completes.
-        # With it, close() could wait for the heartbeat forever.
         with suppress(TimeoutError):
             async with asyncio.timeout(HOLD_S):
                 await self._post(*frames)

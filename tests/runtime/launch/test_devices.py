@@ -27,7 +27,6 @@ from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader
 
 from offbeat.runtime.launch.devices import map_devices
-from offbeat.runtime.launch.devices.distributed import emulate_averages
 
 pytestmark = pytest.mark.skipif(
     torch.cuda.is_available(), reason="they need a computer without GPU"
@@ -279,23 +278,18 @@ def test_sync_batch_norm_is_batch_norm_of_all_ranks_samples(run, options, split)
         assert_close(found, expected, rtol=1e-5, atol=2e-5)
 
 
-def average(rank, is_emulated):
+def average(rank):
     group = dist.new_group([0, 1], backend="cpu:gloo,cuda:nccl")
     dist.barrier(device_ids=[rank])
-    module = type(dist)("copy")
-    vars(module).update(vars(dist))
-    if is_emulated:
-        emulate_averages(module)
     everywhere, at_first, part = torch.full((3, 2), 1.0 + rank, device="cuda")
-    module.all_reduce(everywhere, dist.ReduceOp.AVG, group, async_op=True).wait()
-    module.reduce_scatter_tensor(part[:1], at_first, dist.ReduceOp.AVG)
-    module.reduce(at_first, 0, op=dist.ReduceOp.AVG)
+    dist.all_reduce(everywhere, dist.ReduceOp.AVG, group, async_op=True).wait()
+    dist.reduce_scatter_tensor(part[:1], at_first, dist.ReduceOp.AVG)
+    dist.reduce(at_first, 0, op=dist.ReduceOp.AVG)
     return dist.get_backend(group), everywhere.tolist(), at_first.tolist(), part[0].item()
 
 
-@pytest.mark.parametrize("is_emulated", [False, True])
-def test_groups_of_nccl_average_over_gloo(run, is_emulated):
-    assert run(average, is_emulated)[0] == ("gloo", [1.5, 1.5], [1.5, 1.5], 1.5)
+def test_groups_of_nccl_average_over_gloo(run):
+    assert run(average)[0] == ("gloo", [1.5, 1.5], [1.5, 1.5], 1.5)
 
 
 def train_sharded(rank):
