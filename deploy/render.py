@@ -9,6 +9,7 @@ import math
 import re
 import shlex
 import shutil
+import sysconfig
 from collections.abc import Mapping
 from importlib.metadata import version
 from pathlib import Path
@@ -31,13 +32,9 @@ from offbeat.runtime.network.hosts import THROUGH, Host, Hosts
 
 __all__ = ["compose", "kuberay", "kubernetes", "slurm", "ssh", "systemd", "write"]
 
-CPU_BASE = "python:3.11-slim-bookworm"
-CUDA_BASE = "nvidia/cuda:12.6.3-base-ubuntu24.04"
-CUDA_BUILD = "cu126"  # torch's build for that image
-# From this release on, torch has no such build. Its default build, which every release has, needs
-# a driver for CUDA 13.
+# From this release on, torch has no build for CUDA 12.6. Its default build, which every release
+# has, needs a driver for CUDA 13.
 FIRST_CUDA_13_TORCH = (2, 15)
-CUDA_13_BASE = "nvidia/cuda:13.2.1-base-ubuntu24.04"
 FIRST_RAY_REQUIRING_TOKEN = (2, 61)
 RAY_SHUTDOWN_S = 5  # of a pod's grace time, for Ray to end its processes after the drain
 # Slurm jobs choose among PORTS ports from FIRST_PORT on, which lie below the ephemeral ports.
@@ -494,7 +491,6 @@ def _render_common_files(plan: Deployment, program: str = "offbeat") -> Files:
 
 def _render_dockerfile(plan: Deployment, image: str) -> Files:
     torch = version("torch").partition("+")[0]
-    needs_cuda_13 = _read_release("torch") >= FIRST_CUDA_13_TORCH
     on_ray = plan.engine == "ray"
     ray = [f"ray[default]=={version('ray')}"] if on_ray else []
     return {
@@ -504,9 +500,8 @@ def _render_dockerfile(plan: Deployment, image: str) -> Files:
             image=image,
             uid=UID,
             version=version("offbeat"),
-            cpu_base=CPU_BASE,
-            cuda_base=CUDA_13_BASE if needs_cuda_13 else CUDA_BASE,
-            cuda_build="" if needs_cuda_13 else CUDA_BUILD,
+            python=sysconfig.get_python_version(),
+            needs_cuda_13=_read_release("torch") >= FIRST_CUDA_13_TORCH,
             torch=torch,
             ray=on_ray,
         ),

@@ -3,6 +3,7 @@
 import re
 import shlex
 import subprocess
+import sysconfig
 from pathlib import Path
 
 import deploying
@@ -75,15 +76,16 @@ def pretend_versions(monkeypatch, **versions):
 @pytest.mark.parametrize(
     ("torch", "cuda", "index"),
     [
-        ("2.9.1+cpu", "12.6", ["--index-url", "https://download.pytorch.org/whl/cu126"]),
-        ("2.14.1", "12.6", ["--index-url", "https://download.pytorch.org/whl/cu126"]),
-        ("2.15.0", "13.2", []),
+        ("2.9.1+cpu", "12.0", ["--index-url", "https://download.pytorch.org/whl/cu126"]),
+        ("2.14.1", "12.0", ["--index-url", "https://download.pytorch.org/whl/cu126"]),
+        ("2.15.0", "13.0", []),
     ],
 )
 def test_the_gpu_image_installs_a_build_that_its_torch_has(torch, cuda, index, monkeypatch):
     pretend_versions(monkeypatch, torch=torch)
     text = (deploy("kubernetes", "--device", "cuda") / "Dockerfile").read_text()
-    assert f"FROM nvidia/cuda:{cuda}." in text
+    assert f'NVIDIA_REQUIRE_CUDA="cuda>={cuda}"' in text
+    assert set(re.findall(r"FROM python:([\d.]+)-", text)) == {sysconfig.get_python_version()}
     variable = re.findall("ENV (TORCH_INDEX=.*)", text)[-1]
     arguments = re.findall("RUN pip install --no-cache-dir (.*torch==.*)", text)[-1]
     expanded = subprocess.check_output(["sh", "-c", f"{variable}; echo {arguments}"], text=True)

@@ -129,8 +129,6 @@ def test_an_image_installs_offbeat_by_path_and_pins_what_the_code_imports():
     installs = re.findall("pip install (.*)", dockerfile)
     assert "/wheels/*.whl" in installs[-1]
     assert not any("offbeat" in line for line in installs)
-    major, minor = re.search(r"nvidia/cuda:(\d+)\.(\d+)", dockerfile).groups()
-    assert f"/whl/cu{major}{minor}\n" in dockerfile
 
 
 @pytest.mark.wide

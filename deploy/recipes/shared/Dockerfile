@@ -2,25 +2,28 @@
 # offbeat is on no package index, so put its wheel into wheels/ first:
 #   pip wheel --no-deps --wheel-dir wheels PATH-OF-OFFBEAT
 
-FROM {{ cpu_base }} AS cpu
+FROM python:{{ python }}-slim-bookworm AS cpu
 # torch without CUDA: a tenth of the size
 ENV TORCH_INDEX=https://download.pytorch.org/whl/cpu
 
-FROM {{ cuda_base }} AS cuda
-# torch includes the CUDA libraries; the base image has what the driver needs. Keep the major CUDA
-# versions of both equal: the image decides which drivers it starts on.
-{% if cuda_build %}
-ENV TORCH_INDEX=https://download.pytorch.org/whl/{{ cuda_build }}
-{% else %}
+FROM python:{{ python }}-slim-bookworm AS cuda
+# torch includes the CUDA libraries, and NVIDIA's container runtime adds the host's driver.
+# NVIDIA_REQUIRE_CUDA decides which drivers the image starts on, so keep it in line with torch.
+{% if needs_cuda_13 %}
+ENV NVIDIA_REQUIRE_CUDA="cuda>=13.0"
 # Without an index, pip installs the default CUDA build of this torch release.
 ENV TORCH_INDEX=""
+{% else %}
+ENV NVIDIA_REQUIRE_CUDA="cuda>=12.0"
+ENV TORCH_INDEX=https://download.pytorch.org/whl/cu126
 {% endif %}
-# Triton and torch.compile build their kernels' launchers with a compiler and Python's headers.
+ENV NVIDIA_VISIBLE_DEVICES=all NVIDIA_DRIVER_CAPABILITIES=compute,utility
+# Some clusters, such as GKE, mount the driver here instead.
+ENV LD_LIBRARY_PATH=/usr/local/nvidia/lib64 PATH=/usr/local/nvidia/bin:$PATH
+# Triton and torch.compile build their kernels' launchers with a compiler.
 RUN apt-get update \
-    && apt-get install --yes --no-install-recommends python3 python3-venv python3-dev g++ \
-    && rm -rf /var/lib/apt/lists/* \
-    && python3 -m venv /opt/venv
-ENV PATH=/opt/venv/bin:$PATH
+    && apt-get install --yes --no-install-recommends g++ \
+    && rm -rf /var/lib/apt/lists/*
 {% for base in ("cpu", "cuda") %}
 
 FROM {{ base }} AS offbeat-{{ base }}
