@@ -1,7 +1,6 @@
 """Training loops as the nodes of a gossip run: their results and their error messages."""
 
 import json
-import threading
 import time
 from pathlib import Path
 
@@ -13,6 +12,7 @@ from loops import digits_loop, little, together
 from ports import free_port
 
 import offbeat
+from offbeat import join
 from offbeat.core.errors import ComputeError
 from offbeat.runtime.engines.zmq.peer import PeerProcess
 from offbeat.runtime.engines.zmq.peer_config import make_standalone
@@ -36,14 +36,6 @@ def written(folder, task, algorithm, steps=6, **more):
     path = folder / "gossip.toml"
     path.write_text(tomli_w.dumps({k: v for k, v in table.items() if v is not None}))
     return str(path), {f"n{i}": f"tcp://127.0.0.1:{free_port()}" for i in range(N)}
-
-
-PARSING = threading.Lock()  # Python 3.11 cannot parse in two threads (gh-106905)
-
-
-def join(*args, **options):
-    with PARSING:
-        return offbeat.join(*args, **options)
 
 
 def place(folder, name, hosts):

@@ -127,11 +127,9 @@ def run_peers(folder, nets):
     }
     (folder / "gossip.toml").write_text(tomli_w.dumps(table))
     hosts = {f"n{i}": f"tcp://127.0.0.1:{free_port()}" for i in range(len(nets))}
-    parsing = threading.Lock()  # Python 3.11 cannot parse in two threads
 
     def join(*args, **options):
-        with parsing:
-            return offbeat.join(*args, hosts=hosts, suspect_after_s=2.0, patience_s=10.0, **options)
+        return offbeat.join(*args, hosts=hosts, suspect_after_s=2.0, patience_s=10.0, **options)
 
     def node(name, net):
         return lambda: train(
