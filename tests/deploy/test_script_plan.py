@@ -201,7 +201,7 @@ def test_the_functions_of_the_recipes_tell_explicit_values_from_their_defaults()
 def test_cores_storage_and_the_time_to_save_grow_with_the_job():
     job = "--device", "cuda", "--nproc-per-node", "2", "--memory", "64Gi"
     pods = read_recipe("kubernetes", *job)
-    for text in 'cpu: "7"', "storage: 130Gi", "PeriodSeconds: 388", "python3-dev g++":
+    for text in 'cpu: "7"', "storage: 130Gi", "PeriodSeconds: 388", "--no-install-recommends g++":
         assert text in pods
     assert "storage: 20Gi" in read_recipe("kubernetes", *job, "--storage", "20Gi")
     tasks = read_recipe("slurm", *job)  # its three machines write to one volume
