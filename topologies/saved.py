@@ -2,14 +2,17 @@
 
 The JSON file holds W, the edges, names and positions of every round of a period. Of a sequence
 without a period it holds the first rounds, which is all that reports use. The function behind such
-a sequence is pickled beside it, and is loaded only to run the experiment.
+a sequence is pickled beside it, and is loaded only to run the experiment. The four bytes after the
+pickle identify the bytecode of the Python that wrote it.
 """
 
 import hashlib
 import json
 import pickle
+import sysconfig
 from collections.abc import Mapping
 from functools import cached_property
+from importlib.util import MAGIC_NUMBER
 from pathlib import Path
 from typing import Any
 
@@ -110,7 +113,7 @@ def serialize(topology: Topology, name: str) -> dict[str, bytes]:
         except (pickle.PicklingError, TypeError, AttributeError) as error:
             log.warning("The topology's function cannot be stored (%s). %s", error, PASS_AGAIN)
         else:
-            contents[str(Path(name).with_suffix(PICKLE_SUFFIX))] = pickled
+            contents[str(Path(name).with_suffix(PICKLE_SUFFIX))] = pickled + MAGIC_NUMBER
     return contents
 
 
@@ -156,8 +159,14 @@ class SavedTopology(Topology):
         if not path.is_file():
             raise ConfigError(f"{path}: the topology's function was not stored. {PASS_AGAIN}")
         check_code(path)
+        pickled = path.read_bytes()
+        if b"CodeType" in pickled and not _is_own_bytecode(pickled, path.parent):
+            raise ConfigError(
+                f"{path}: another version of Python has compiled the topology's function, and "
+                f"Python {sysconfig.get_python_version()} cannot run it. {PASS_AGAIN}"
+            )
         try:
-            topology: Topology = pickle.loads(path.read_bytes())
+            topology: Topology = pickle.loads(pickled)
             same = digest(topology) == digest(self)
         except Exception as error:  # user code may raise anything
             why = f"{type(error).__name__}: {error}"
@@ -173,6 +182,16 @@ class SavedTopology(Topology):
 
     def _find_graph(self, k: int) -> nx.Graph:
         return self._rounds[k][1] if k < self.stored_rounds else self.function.graph(k)
+
+
+def _is_own_bytecode(pickled: bytes, folder: Path) -> bool:
+    """Return whether this version of Python wrote a pickle. Another's code would crash it."""
+    if not pickled.endswith(pickle.STOP):
+        return pickled.endswith(MAGIC_NUMBER)
+    record = folder / "environment.json"  # before run folders of format 3, only this tells
+    environments = json.loads(record.read_bytes()) if record.is_file() else []
+    versions = {one.get("Python", "").rpartition(".")[0] for one in environments}
+    return versions == {sysconfig.get_python_version()}
 
 
 def _read_round(

@@ -2,7 +2,7 @@
 
 The run folder's ``environment.json`` is a list with one entry for each environment in which the run
 saved a checkpoint, oldest first. An empty entry stands for steps whose environment is unknown, such
-as those of a release that did not write the file. Nothing but an explanation depends on it.
+as those of a release that did not write the file.
 """
 
 import json

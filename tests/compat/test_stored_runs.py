@@ -42,8 +42,6 @@ FORMATS = {  # of each release's checkpoints, the oldest first
     "4edfb115": 6,
 }
 RUNS = [(release, name) for release, runs in EXPECTED.items() for name in runs]
-if sys.version_info[:2] != (3, 11):  # a pickled function has the bytecode of one Python version
-    RUNS = [run for run in RUNS if run[1] != "graph-function"]
 WITH_ENGINES = [release for release in EXPECTED if release.endswith("/engines")]
 VIRTUAL = [run for run in RUNS if "real" not in EXPECTED[run[0]][run[1]]]
 REAL = [run for run in RUNS if run not in VIRTUAL]
@@ -236,8 +234,21 @@ def test_a_run_of_the_torch_engine_continues_under_torchrun(stored, release):
 
 
 @pytest.mark.parametrize("run", [run for run in RUNS if run[1] == "graph-function"], ids="-".join)
-def test_a_pickled_graph_function_gives_the_rounds_that_were_not_stored(stored, run):
-    topology = api.load_experiment(stored(run[0], "runs/graph-function")).topology
+def test_a_pickled_graph_function_runs_only_on_the_python_that_compiled_it(stored, run, tmp_path):
+    folder = stored(run[0], "runs/graph-function")  # by Python 3.11
+    with pytest.raises(offbeat.ConfigError, match=r"another version of Python.*Pass it again"):
+        offbeat.resume(folder, progress=False)
+    assert report.write([folder], tmp_path / "report.html", figures=False).stat().st_size
+
+
+@pytest.mark.parametrize("has_mark", [True, False])
+def test_a_pickled_graph_function_gives_the_rounds_that_were_not_stored(tmp_path, has_mark):
+    graphs = make_objects("graph-function")
+    offbeat.run("quadratic(3)", "dsgd", 4, **graphs, stop={"steps": 3}, folder=tmp_path / "run")
+    if not has_mark:  # as release 0.10.0 writes it
+        path = tmp_path / "run" / "graph.pickle"
+        path.write_bytes(path.read_bytes()[:-4])
+    topology = api.load_experiment(tmp_path / "run").topology
     assert topology.stored_rounds < 99
     assert [topology.graph(k).number_of_edges() for k in (99, 100)] == [3, 4]  # a star, a ring
 

@@ -240,6 +240,8 @@ def make_objects(name):
             node.x = node.x - 0.1 * node.velocity
             node.publish("x", node.x)
 
+    if name == "graph-function":  # only the Python that has stored it can run it
+        return {"topology": make_graph_function()}
     if name == "python-task":
         from portable_weights import seed_linear_layers
 
