@@ -59,6 +59,7 @@ class UnchangedProcess:
         self._courier: Courier | None = None
         self._starts = itertools.count()
         self._groups: Counter[tuple[int, ...]] = Counter()  # how many there have been, by ranks
+        self._reader: MetricReader | None = None
         self._has_failed = False
         self._pid = os.getpid()
         find_emulation(launch)  # before anything reads the clock
@@ -67,7 +68,6 @@ class UnchangedProcess:
         atexit.register(self._finish)  # first, so that it follows the script's own handlers
         self._records = take_over(launch).takeover.records
         self._patch_torch()
-        self._reader: MetricReader | None = None
         if launch.metric and not self._rank:
             self._reader = MetricReader(launch.metric, self._records.add_evaluation)
             self._reader.watch_streams()

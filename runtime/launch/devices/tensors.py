@@ -33,7 +33,8 @@ def map_tensors(mapping: DeviceMapping) -> None:
             _map_factory(owner, name, mapping)
     convert_argument(torch.Tensor, "to", "device", 1, mapping.map_device)
     convert_argument(torch.nn.Module, "to", "device", 1, mapping.map_device)
-    convert_argument(torch.jit, "load", "map_location", 1, mapping.map_device)
+    if hasattr(torch.jit, "load"):  # torch 2.16 has removed it
+        convert_argument(torch.jit, "load", "map_location", 1, mapping.map_device)
     _map_loaded_storages(mapping)
     _map_classes(mapping)
     for owner in (torch.Tensor, torch.UntypedStorage):

@@ -344,7 +344,7 @@ import torch, typing
 class Place(typing.NamedTuple):
     device: torch.device
 
-@torch.jit.script
+@torch.jit._script.script  # public until torch 2.15
 def count(values: torch.Tensor, place: Place, device: torch.device):
     return torch.arange(3, device=place.device).to(device) + values.new_ones(3) + torch.ones(3)
 """
