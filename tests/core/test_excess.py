@@ -14,7 +14,7 @@ from offbeat.workers.data import load
 
 LEVELS = 15_000
 KEY = ".".join("a" * LEVELS)
-LISTS = "[" * LEVELS + "]" * LEVELS
+LISTS = "[" * 20 * LEVELS + "]" * 20 * LEVELS  # more than the C stack holds
 SLURM = "JobID|NodeList|Start|End|State\n"
 JOB = "1|{}|2026-01-01|2026-01-02|COMPLETED\n"
 RATE = {"__name__": "offbeat_worker_jobs_per_second", "worker": "a"}
@@ -50,9 +50,9 @@ CASES = [
     ("trace", SLURM + JOB.format("n[1-99999]," * 9), "limit of 200,000"),
     ("trace", SLURM + JOB.format("n[1-99999]") * 200, "limit of 10,000,000"),
     ("trace", RATES, "more than 10,000,000 jobs"),
-    ("graph", f'{{"nodes": {LISTS}}}', "recursion"),
+    ("graph", f'{{"nodes": {LISTS}}}', "Stack overflow"),
     ("graph", "500000\n0 1\n", "nodes without an edge"),
-    ("leaf", f'{{"other": {LISTS}}}', "recursion"),
+    ("leaf", f'{{"other": {LISTS}}}', "Stack overflow"),
     ("hosts", "n" + "[1-2]" * LEVELS, "at most 4096"),
     ("hosts", "n[1-4000]," * LEVELS, "limit of 4,096"),
     ("hosts", "".join(f"n{at}-[1-4000]\n" for at in range(LEVELS)), "line 2: .* limit of 4,096"),
