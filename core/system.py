@@ -30,7 +30,7 @@ from functools import cache, partial
 from itertools import pairwise, takewhile
 from pathlib import Path
 from types import FrameType, FunctionType, MethodType
-from typing import IO, TYPE_CHECKING, NamedTuple, NoReturn
+from typing import IO, TYPE_CHECKING, Any, NamedTuple, NoReturn
 
 from offbeat.core.errors import ConfigError
 
@@ -273,6 +273,13 @@ def get_child_context() -> "ForkContext | SpawnContext":
     if can_fork():
         return multiprocessing.get_context("fork")
     return multiprocessing.get_context("spawn")
+
+
+def fork_by_default() -> None:
+    """Make fork the default of ``multiprocessing``, if possible. A script can still set another."""
+    if can_fork():
+        default: Any = multiprocessing.get_start_method.__self__  # type: ignore[attr-defined]
+        default._default_context = multiprocessing.get_context("fork")
 
 
 def get_pool_context(preload: Sequence[str]) -> "ForkServerContext | SpawnContext":

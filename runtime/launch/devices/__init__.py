@@ -8,6 +8,7 @@ import sys
 
 import torch
 
+from offbeat.core.system import fork_by_default
 from offbeat.runtime.launch.devices import (
     distributed,
     precision,
@@ -43,5 +44,6 @@ def map_devices(ranks: int, announces: bool) -> None:
     if gpus:
         shared_gpus.share_gpus(mapping)
     else:
+        fork_by_default()  # so that a loader's workers inherit the mapping
         stand_ins.simulate_cuda(mapping)
         precision.map_mixed_precision(mapping)
