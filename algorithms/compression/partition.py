@@ -471,7 +471,8 @@ class PartReducer(Stateful):
     def _count_piece_blocks(self, like: Array) -> int:
         size = HOST_PIECE
         if is_tensor(like) and like.device.type != "cpu":  # most buckets are then one piece
-            size = choose_device_piece(self.partition.d, 2 * DEVICE_CHUNK)
+            chunks = 2 if self._format.feeds_back_errors else 5  # in the memory of the errors
+            size = choose_device_piece(self.partition.d, chunks * DEVICE_CHUNK)
         return max(1, -(-size // self._format.block))
 
     def _list_pieces(self, like: Array, count: int) -> list[slice]:

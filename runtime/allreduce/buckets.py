@@ -18,6 +18,9 @@ if TYPE_CHECKING:
 
 BUCKET_BYTES = 2**23  # the smallest size of a full bucket
 MAX_BUCKETS = 16  # since each costs gloo a round trip, which is long between sites
+# Two bits are for links of at most about 1 Gbit/s, on which a bucket of a quarter of that size
+# still takes a millisecond. But each bucket costs a GPU over a hundred operations.
+ROTATED_SIZE_SHARE, MAX_ROTATED_BUCKETS = 1 / 4, 8
 
 _size_scale = 1.0
 
@@ -31,8 +34,17 @@ def scale_bucket_sizes(scale: float) -> None:
     _size_scale = scale
 
 
+def choose_bucket_bytes(compressor: Compressor | None, model_bytes: float) -> float:
+    """Return the size, before compression, at which a bucket of a model's gradient is full."""
+    from offbeat.algorithms.compression.partition import is_rotated
+
+    if is_rotated(compressor):
+        return max(ROTATED_SIZE_SHARE * BUCKET_BYTES, model_bytes / MAX_ROTATED_BUCKETS)
+    return max(BUCKET_BYTES, model_bytes // MAX_BUCKETS)
+
+
 def divide_into_buckets(
-    nbytes: Sequence[int], kinds: Sequence[Hashable], last_kind: Hashable, min_bytes: int
+    nbytes: Sequence[int], kinds: Sequence[Hashable], last_kind: Hashable, min_bytes: float
 ) -> list[list[int]]:
     """Return the indices of the tensors in each bucket, in the order of a backward pass.
 
@@ -98,7 +110,7 @@ class Layout(NamedTuple):
         sizes = self.sizes
         starts = list(accumulate(sizes, initial=0))
         nbytes = [round(size * itemsize * _size_scale) for size in sizes]
-        min_bytes = max(BUCKET_BYTES, sum(nbytes) // MAX_BUCKETS)
+        min_bytes = choose_bucket_bytes(self.compressor, sum(nbytes))
         groups = divide_into_buckets(nbytes, [0] * len(sizes), 0, min_bytes)
         return [
             Bucket(

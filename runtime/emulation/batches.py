@@ -12,7 +12,6 @@ from contextlib import contextmanager
 from enum import Enum, auto
 from typing import NamedTuple
 
-from offbeat.runtime.allreduce.buckets import BUCKET_BYTES
 from offbeat.runtime.emulation.protocol import Report, to_s
 from offbeat.runtime.emulation.turns import ScriptTurns
 from offbeat.workers.fleet.speeds import Clock
@@ -44,9 +43,9 @@ class WorkCosts(NamedTuple):
 
 
 class BatchPacer(ABC):
-    """Pauses a ``script`` whose parameters have these ``sizes`` in bytes.
+    """Pauses a ``script``, and counts its batches in the machine's ``report``.
 
-    It counts the batches in the machine's ``report``.
+    ``sizes`` are the bytes of its parameters if they leave in several buckets, and otherwise empty.
 
     Attributes:
         share_s: The time of the last share, as far as it is known.
@@ -60,7 +59,7 @@ class BatchPacer(ABC):
         self._script = script
         self._report = report
         self.share_s = 0.0
-        self._has_buckets = sum(sizes) > BUCKET_BYTES
+        self._has_buckets = bool(sizes)
         self._batches = 0  # of the current share
         self.has_free_evaluations = False
         self.evaluation_share: float | None = None

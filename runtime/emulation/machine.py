@@ -91,7 +91,7 @@ class EmulatedMachine:
     def make_pacer(
         self, sizes: Sequence[int], costs: WorkCosts, wait_for_gpu: Callable[[], None] | None
     ) -> BatchPacer:
-        """Return what gives the batches their times, for parameters of these ``sizes`` in bytes."""
+        """Return what gives the batches their times. ``BatchPacer`` describes the ``sizes``."""
         fleet, law, index = self.settings.fleet, self.settings.law, self._index
         script, report = self.scheduler.script, self.scheduler.report
         if law.measured:

@@ -38,6 +38,7 @@ from offbeat.algorithms.compression import COMPRESSORS
 from offbeat.algorithms.compression.contract import Compressor, is_identity
 from offbeat.algorithms.gossip import Gossip
 from offbeat.algorithms.server import Algorithm
+from offbeat.runtime.allreduce.buckets import MAX_BUCKETS, choose_bucket_bytes
 from offbeat.runtime.experiment.training import (
     corrects_drift,
     has_gradient_jobs,
@@ -50,11 +51,11 @@ from offbeat.workers.fleet.rates import Rates
 
 BACKWARD_SHARE = 2 / 3  # of a gradient's time
 BUCKET_BYTES = 25 * 2**20  # DDP's default
-ROUND_BUCKET_BYTES, MAX_ROUND_BUCKETS = 2**23, 16  # those of the round thread
 GLOO_PIECE_BYTES = 2**20
 PINNED = 0.1  # the time of a copy through pinned memory, as a share of that of ``gpu_copy``
 MAX_SENDERS = 64  # whose routes stand for those of a larger fleet
-QUANTISERS = "int8", "int4", "int1", "rotated1", "rotated2"
+ROTATED = "rotated1", "rotated2"
+QUANTISERS = "int8", "int4", "int1", *ROTATED
 NEGLIGIBLE_SHARE = 0.005  # of a gradient's time; without costs, the simulator has faster paths
 
 # How often a whole model passes at each of the ``Rates``. "own" is where the model is. "compress"
@@ -178,9 +179,13 @@ def count_vectors(method: Algorithm | Gossip) -> int:
     return 2 if corrects_drift(method) else 1
 
 
+def _get_kind(compressor: Compressor) -> str:
+    return compressor.spec.name if compressor.spec else ""
+
+
 def count_seconds(steps: Steps, rates: Rates, compressor: Compressor, has_gpu: bool) -> float:
     """Return the time of ``steps`` for each byte of the model."""
-    kind = compressor.spec.name if compressor.spec else ""
+    kind = _get_kind(compressor)
     compress = {"bf16": "pass"}.get(kind, "quantise" if kind in QUANTISERS else "sparsify")
     message = compress
     if has_gpu and kind in QUANTISERS:
@@ -244,8 +249,8 @@ def charge_path(
         is_whole = path.transport == "zeromq"
         changes["pieces"] = 1 if is_whole else math.ceil(nbytes / GLOO_PIECE_BYTES)
     buckets = math.ceil(nbytes / BUCKET_BYTES)
-    if has_rounds := path.transport != "group":
-        buckets = min(math.ceil(nbytes / ROUND_BUCKET_BYTES), MAX_ROUND_BUCKETS)
+    if (has_rounds := path.transport != "group") or _get_kind(compressor) in ROTATED:
+        buckets = min(math.ceil(nbytes / choose_bucket_bytes(compressor, nbytes)), MAX_BUCKETS)
     is_sharded = has_rounds and deployment.shards > 1  # then it cannot overlap
     if path.overlaps and buckets > 1:
         share = 0.0 if is_sharded else BACKWARD_SHARE * (1 - 1 / buckets) / deployment.accumulate

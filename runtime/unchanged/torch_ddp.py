@@ -176,7 +176,7 @@ class EmulatedRing:
                 "script does not have. Leave it out."
             )
         wait_for_gpu = torch.cuda.synchronize if torch.cuda.is_initialized() else None
-        self.pacer = machine.make_pacer([0], costs, wait_for_gpu)
+        self.pacer = machine.make_pacer([], costs, wait_for_gpu)
         machine.adjust_message = self._adjust_message
 
     def _adjust_message(self, message: Message, send: Send, value_bytes: int) -> None:

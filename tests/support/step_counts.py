@@ -32,6 +32,7 @@ SMALL_BYTES = 1000
 METHODS = {
     "DDP": ({}, 2),
     "allreduce(compressor=int4)": ({}, entry_scales.UPDATE_PERIOD),
+    "allreduce(compressor=rotated2)": ({}, entry_scales.UPDATE_PERIOD),
     "asgrad(compressor=int4)": ({}, 4),
     "delayed-nesterov-auto(compressor=int4)": ({"local_steps": 8}, 8),
     "motef-pairs": ({}, 4),

@@ -16,6 +16,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from offbeat.algorithms.compression.contract import Compressor
 from offbeat.core.parameter_vector import get_dense
 from offbeat.core.tensors import PIECE
 from offbeat.runtime.allreduce.buckets import Layout
@@ -28,6 +29,8 @@ FORGIVING_STEPS = 32  # after this many right forecasts, the count of mistakes i
 class GradientCopy:
     """A flat copy of the gradient of the ``parameters`` in the current batch.
 
+    Its buckets are those of a round with that ``compressor``.
+
     Attributes:
         vector: The copy so far, or None before the copying has begun.
         ready: The number of buckets that have been copied during the backward pass.
@@ -36,11 +39,11 @@ class GradientCopy:
         has_steps: Whether an optimiser has stepped on the gradient.
     """
 
-    def __init__(self, parameters: LoopParameters) -> None:
+    def __init__(self, parameters: LoopParameters, compressor: Compressor | None) -> None:
         self._parameters = parameters
         self._trainable = parameters.parameters()
         self.device = parameters.device
-        self.buckets = Layout(None, parameters.sizes).list_buckets(parameters.dtype.itemsize)
+        self.buckets = Layout(compressor, parameters.sizes).list_buckets(parameters.dtype.itemsize)
         self._expected = [1] * len(self._trainable)  # backward passes that reach each parameter
         self._ever_reached: set[int] = set()
         self._pause_steps = self._skipped_steps = self._right_steps = 0

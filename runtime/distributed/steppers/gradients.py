@@ -20,9 +20,10 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from offbeat.algorithms.compression.contract import Compressor
 from offbeat.core.errors import ComputeError
 from offbeat.core.parameter_vector import get_dense, get_local
-from offbeat.runtime.allreduce.buckets import Layout, divide_into_buckets
+from offbeat.runtime.allreduce.buckets import Layout, choose_bucket_bytes, divide_into_buckets
 from offbeat.runtime.distributed.comm.ranks import Ranks
 from offbeat.runtime.distributed.comm.transport import PendingSum, Transport
 from offbeat.runtime.distributed.model.parameters import LoopParameters
@@ -112,7 +113,7 @@ class GradientAverager:
         self._on_means = on_means
         self._table_size = divider.table_size if divider and not on_means else 0
         self._speeds = torch.empty(0)  # the divider's part of the last bucket
-        self._buckets = _divide_into_buckets(parameters)
+        self._buckets = _divide_into_buckets(parameters, layout.compressor)
         self._island = island
         self.compressed = None
         if layout.compressor is not None:
@@ -405,11 +406,14 @@ class GradientAverager:
         self._sum_remaining(is_user=False)
 
 
-def _divide_into_buckets(parameters: LoopParameters) -> list[Bucket]:
+def _divide_into_buckets(parameters: LoopParameters, compressor: Compressor | None) -> list[Bucket]:
     """Return the buckets in order. The last bucket holds the flags, so it has full precision."""
+    from offbeat.algorithms.compression.partition import is_rotated
+
     dtypes = parameters.dtypes
     nbytes = [size * dtype.itemsize for size, dtype in zip(parameters.sizes, dtypes, strict=True)]
-    *full, last = divide_into_buckets(nbytes, dtypes, parameters.dtype, BUCKET_BYTES)
+    size = choose_bucket_bytes(compressor, sum(nbytes)) if is_rotated(compressor) else BUCKET_BYTES
+    *full, last = divide_into_buckets(nbytes, dtypes, parameters.dtype, size)
     return [
         *(Bucket(indices, dtypes[indices[0]]) for indices in full),
         Bucket(last, parameters.dtype),

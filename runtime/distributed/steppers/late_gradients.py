@@ -48,7 +48,7 @@ class LateGradientStepper[DetailT](Stepper, RoundMethod[DetailT]):
         self.steps = MeanSteps(setup.parameters, context.optimizers, max_grad_norm=None)
         self.rounds = open_rounds(self)
         self._processes = self.rounds.processes
-        self._copy = GradientCopy(setup.parameters)
+        self._copy = GradientCopy(setup.parameters, setup.method.compressor)
         self._sample = self._sample_model()  # some of the model's entries after the last step
         self._is_meeting = False
         self._loop_thread: int | None = None  # draws the batches, if the loop follows the clock

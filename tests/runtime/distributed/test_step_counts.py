@@ -28,6 +28,7 @@ def wide(*values):
         ("motef-pairs", (1400, 7, 25, 8, 170, 6.7)),
         wide("motef-auto", (1600, 7, 27, 4, 170, 9.9)),
         wide("allreduce(compressor=int4)", (5000, 0, 0, 0, 100, 3.5)),
+        wide("allreduce(compressor=rotated2)", (1500, 0, 0, 0, 120, 3.5)),
         wide("asgrad(compressor=int4)", (2400, 10, 13, 0, 95, 4.2)),  # its timing varies
         wide("delayed-nesterov-auto(compressor=int4)", (170, 2.5, 2.5, 0, 4.5, 0.5)),
         wide("async-diloco", (160, 2.5, 3.5, 0, 4.5, 0.5)),

@@ -63,7 +63,7 @@ def pace_last_worker(fleet, script, sizes, **costs):
 @pytest.mark.parametrize("law", ["100ms", "lognormal(1.0)", "exponential", "1..3"])
 def test_batches_take_the_simulators_times(law):
     fleet, script, expected_s = parse_fleet(f"3 {law} stragglers=1x4"), LoneScript(), 0.0
-    pacer, timing = pace_last_worker(fleet, script, [4]), fleet.timing(0, 0)
+    pacer, timing = pace_last_worker(fleet, script, []), fleet.timing(0, 0)
     for share in range(3):
         pacer.begin_share(2)
         pacer.end_share()
@@ -84,7 +84,7 @@ def test_the_buckets_of_a_large_model_appear_during_the_last_backward_pass():
 
 def test_a_share_includes_one_step_of_the_optimiser_and_further_ones_are_charged():
     script = LoneScript()
-    pacer = pace_last_worker(parse_fleet("1 1s"), script, [4], share_s=0.2, update_s=0.03, step_s=4)
+    pacer = pace_last_worker(parse_fleet("1 1s"), script, [], share_s=0.2, update_s=0.03, step_s=4)
     pacer.begin_share(1)
     pacer.end_share()
     pacer.add_updates(1)
@@ -95,7 +95,7 @@ def test_a_share_includes_one_step_of_the_optimiser_and_further_ones_are_charged
 
 def test_a_straggler_without_speeds_multiplies_its_own_time():
     script = LoneScript()
-    pacer = MeasuredTimes(script, Report(), [4], factor=4, wait_for_gpu=None)
+    pacer = MeasuredTimes(script, Report(), [], factor=4, wait_for_gpu=None)
 
     def compute(seconds):
         script.busy_s += seconds
