@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from datetime import timedelta
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -16,6 +17,7 @@ from offbeat.algorithms.compression import COMPRESSORS
 from offbeat.algorithms.compression.arrays import add_values
 from offbeat.core.randomness import rng
 from offbeat.core.system import retain_memory_of_threads
+from offbeat.core.tensors import get_namespace
 
 if TYPE_CHECKING:
     import torch
@@ -40,7 +42,8 @@ def measure_rates(ranks: int = 1) -> dict[str, float]:
         "gloo": (_add_by_gloo, 2),
         "zeromq": (_send_with_keys, 1),
         "host_pass": (_scale_vector, 1),
-        "host_quantise": (_quantise_vector, 1),
+        "host_quantise": (partial(_quantise_vector, "int4"), 1),
+        "host_rotate": (partial(_quantise_vector, "rotated2"), 1),
         "host_sparsify": (_sparsify_vector, 1),
     }
     rates = {}
@@ -54,22 +57,15 @@ def measure_gpu_rates(device: str) -> dict[str, float]:
     """Return the rates of a rank that has this device to itself."""
     import torch
 
-    from offbeat.algorithms.compression.partition import Partition, PartReducer
-
     on_host = torch.from_numpy(rng(0, "rates").standard_normal(ENTRIES, np.float32))
     x = on_host.to(device)
     large = x.repeat(GPU_PASS_VECTORS)
-    partition = Partition(COMPRESSORS.parse("int4"), [ENTRIES], np.dtype(np.float32), PARTS)
-    reducer, compressor = PartReducer(partition, 0), COMPRESSORS.parse("topk(0.01)")
-
-    def quantise() -> None:
-        mean: Any = reducer.average_part(reducer.encode(x))
-        reducer.decode(mean.repeat(PARTS))
-
+    compressor = COMPRESSORS.parse("topk(0.01)")
     jobs: dict[str, tuple[Job, int]] = {  # and for how many vectors each works
         "gpu_copy": (lambda: on_host.to(device).cpu(), 2),
         "gpu_pass": (lambda: large * 0.5, GPU_PASS_VECTORS),
-        "gpu_quantise": (quantise, 1),
+        "gpu_quantise": (_make_all_reduce("int4", x), 1),
+        "gpu_rotate": (_make_all_reduce("rotated2", x), 1),
         "gpu_sparsify": (lambda: compressor.compress(x[None], rng(0, "rates", 1)).encode(), 1),
         "gpu_integers": (make_pair_exchange("int4", x), 1),
         "gpu_one_bit": (make_pair_exchange("rotated1", x), 1),
@@ -84,6 +80,20 @@ def measure_gpu_rates(device: str) -> dict[str, float]:
             times_s.append(time.perf_counter() - start_s)
         rates[name] = vectors * on_host.nbytes / statistics.median(times_s[1:])
     return rates
+
+
+def _make_all_reduce(compressor: str, x: Any) -> Job:
+    """Return a job with one rank's arithmetic in an all-reduce of an array or a tensor."""
+    from offbeat.algorithms.compression.partition import Partition, PartReducer
+
+    partition = Partition(COMPRESSORS.parse(compressor), [len(x)], np.dtype(np.float32), PARTS)
+    reducer = PartReducer(partition, 0)
+
+    def reduce() -> None:
+        mean = reducer.average_part(reducer.encode(x))  # its parts stand for the other ranks'
+        reducer.decode(get_namespace(mean).tile(mean, (PARTS,)))
+
+    return reduce
 
 
 def make_pair_exchange(compressor: str, x: "torch.Tensor") -> Job:
@@ -121,16 +131,8 @@ def _scale_vector(x: NDArray) -> Iterator[Job]:
 
 
 @contextmanager
-def _quantise_vector(x: NDArray) -> Iterator[Job]:
-    from offbeat.algorithms.compression.partition import Partition, PartReducer
-
-    reducer = PartReducer(Partition(COMPRESSORS.parse("int4"), [len(x)], x.dtype, PARTS), 0)
-
-    def reduce() -> None:
-        data = reducer.encode(x)  # its parts stand for those of the other ranks
-        reducer.decode(np.tile(reducer.average_part(data), PARTS))
-
-    yield reduce
+def _quantise_vector(compressor: str, x: NDArray) -> Iterator[Job]:
+    yield _make_all_reduce(compressor, x)
 
 
 @contextmanager

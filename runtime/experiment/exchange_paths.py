@@ -187,7 +187,7 @@ def count_seconds(steps: Steps, rates: Rates, compressor: Compressor, has_gpu: b
     """Return the time of ``steps`` for each byte of the model."""
     kind = _get_kind(compressor)
     compress = {"bf16": "pass"}.get(kind, "quantise" if kind in QUANTISERS else "sparsify")
-    message = compress
+    message, compress = compress, "rotate" if kind in ROTATED else compress
     if has_gpu and kind in QUANTISERS:
         message = "one_bit" if kind == "rotated1" else "integers"
     seconds = 0.0

@@ -24,12 +24,13 @@ class Rates:
         zeromq: The same for ZeroMQ with keys.
         host_pass: Reading a vector on the host, and writing another.
         host_quantise: A rank's work in an int4 or int8 all-reduce, for the float32 vector's bytes.
-            A rotated one does about as much, and is charged the same.
+        host_rotate: The same in an all-reduce of rotated2 or rotated1.
         host_sparsify: Encoding a vector with top-k or any other compressor.
         gpu_copy: Copying between a GPU and pageable memory of the host. Assumed.
         gpu_pass: As ``host_pass``, on a GPU. Assumed.
         gpu_quantise: As ``host_quantise``, on a GPU: the counted memory traffic of int4 for Adam,
             at the default of ``gpu_pass``.
+        gpu_rotate: As ``host_rotate``, on a GPU, also from the counted traffic.
         gpu_sparsify: As ``host_sparsify``, on a GPU. Assumed.
         gpu_integers: A pair's exchange of int4 or int8 messages on a GPU: it encodes one, and
             decodes and adds two. It follows from the counted traffic, as ``gpu_quantise`` does.
@@ -40,21 +41,29 @@ class Rates:
     zeromq: Rate = 3e8
     host_pass: Rate = 4e9
     host_quantise: Rate = 8e8
+    host_rotate: Rate = 1.1e9
     host_sparsify: Rate = 1e9
     gpu_copy: Rate = 2.5e9
     gpu_pass: Rate = 7e11
     gpu_quantise: Rate = 8e9
+    gpu_rotate: Rate = 6.5e9
     gpu_sparsify: Rate = 1e10
     gpu_integers: Rate = 1.45e10
     gpu_one_bit: Rate = 1.05e10
 
 
+# A table that has only the rate on the right also sets that on the left.
+FOLLOWERS = {
+    "host_rotate": "host_quantise",
+    **dict.fromkeys(["gpu_rotate", "gpu_integers", "gpu_one_bit"], "gpu_quantise"),
+}
+
+
 def _convert_table(given: object) -> object:
-    """Messages take a given ``gpu_quantise``, unless the table has their own rates."""
     if not isinstance(given, Mapping):
         return given
-    followers = ("gpu_integers", "gpu_one_bit") if "gpu_quantise" in given else ()
-    return Rates(**{key: given["gpu_quantise"] for key in followers} | dict(given))
+    followers = {key: given[other] for key, other in FOLLOWERS.items() if other in given}
+    return Rates(**followers | dict(given))
 
 
 GivenRates = Annotated[Rates | None, BeforeValidator(_convert_table)]

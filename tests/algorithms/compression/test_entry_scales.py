@@ -260,9 +260,10 @@ class MemoryTraffic(TorchDispatchMode):
 
 
 @pytest.mark.wide
-def test_the_assumed_rate_of_a_gpu_follows_from_the_memory_traffic():
+@pytest.mark.parametrize(("name", "rate"), [("int4", "gpu_quantise"), ("rotated2", "gpu_rotate")])
+def test_the_assumed_rate_of_a_gpu_follows_from_the_memory_traffic(name, rate):
     ranks, values = 8, torch.empty(2**22, device="meta")
-    form = COMPRESSORS.parse("int4"), [len(values)], np.dtype("f4"), ranks
+    form = COMPRESSORS.parse(name), [len(values)], np.dtype("f4"), ranks
     reducer = PartReducer(Partition(*form, scales_entries=True, may_be_clipped=True), 0)
     for rounds in EAGER_ROUNDS + 1, UPDATE_PERIOD:
         with MemoryTraffic() as traffic:
@@ -270,4 +271,4 @@ def test_the_assumed_rate_of_a_gpu_follows_from_the_memory_traffic():
                 part = reducer.average_part(reducer.encode(values))
                 reducer.decode(part.tile(ranks), values)
     seconds = traffic.nbytes / UPDATE_PERIOD / Rates().gpu_pass
-    assert Rates().gpu_quantise == pytest.approx(values.nbytes / seconds, rel=0.1)
+    assert getattr(Rates(), rate) == pytest.approx(values.nbytes / seconds, rel=0.1)

@@ -49,8 +49,8 @@ def test_cpus_pay_nothing_for_a_gpu(rate):
     [
         ("allreduce", {"has_gpu": False}, "gloo", 1),
         ("allreduce(compressor=int8)", {}, "gpu_quantise", 1),
-        ("allreduce(compressor=rotated2)", {}, "gpu_quantise", 1),
-        ("allreduce(compressor=rotated2)", {"has_gpu": False}, "host_quantise", 1),
+        ("allreduce(compressor=rotated2)", {}, "gpu_rotate", 1),
+        ("allreduce(compressor=rotated2)", {"has_gpu": False}, "host_rotate", 1),
         ("async-allreduce", {}, "gloo", 1),
         ("async-allreduce", {}, "zeromq", 0),
         ("async-allreduce", {}, "gpu_copy", 0.2),  # through pinned memory
