@@ -569,6 +569,14 @@ class WarmStarted(Compressor):
 _NO_RNG = np.random.default_rng(0)  # a placeholder for deterministic compressors
 
 
+def is_rotated(compressor: Compressor | None) -> bool:
+    """Return whether an all-reduce sends its parts as ``RotatedRows``, as its own class declares.
+
+    They suit only a mean of gradients.
+    """
+    return "_rotated_bits" in vars(type(compressor))
+
+
 def is_identity(compressor: Compressor) -> bool:
     """Return whether the compressor's own class declares ``is_identity = True``.
 

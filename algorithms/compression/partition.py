@@ -38,7 +38,7 @@ from offbeat.algorithms.compression.compiled import (
     find_kernels,
     load_kernels,
 )
-from offbeat.algorithms.compression.contract import Compressor, is_identity
+from offbeat.algorithms.compression.contract import Compressor, is_identity, is_rotated
 from offbeat.algorithms.compression.entry_scales import (
     EntryScales,
     ScaledFormat,
@@ -73,15 +73,9 @@ __all__: list[str] = []
 
 HOST_PIECE = 2**17  # entries at a time: more leave the cache, and fewer need too many calls
 MIN_LOOPED_ENTRIES = 2**13  # a shorter part is decoded for all nodes in one call
-ROTATED_BITS: dict[type, int] = {RotatedSign: 1, RotatedPairs: 2}
 
 # Returns the values of a slice of blocks, given two scratch arrays. It may return the first.
 ReadPiece = Callable[[slice, Any, Any], Any]
-
-
-def is_rotated(compressor: Compressor | None) -> bool:
-    """Return whether its parts are ``RotatedRows``, which suit only a mean of gradients."""
-    return type(compressor) in ROTATED_BITS
 
 
 def can_partition(compressor: Compressor) -> bool:
@@ -93,8 +87,8 @@ def _choose_format(
     compressor: Compressor | None, dtype: np.dtype, longest: int, scales_entries: bool
 ) -> RowFormat:
     assert compressor is None or can_partition(compressor)
-    if is_rotated(compressor):
-        return RotatedRows(dtype, ROTATED_BITS[type(compressor)], scales_entries)
+    if isinstance(compressor, RotatedSign | RotatedPairs):
+        return RotatedRows(dtype, compressor._rotated_bits, scales_entries)
     if isinstance(compressor, Integers):
         block = min(compressor.block, max(4, longest + -longest % 4))
         return (ScaledRows if scales_entries else IntegerRows)(dtype, compressor.bits, block)

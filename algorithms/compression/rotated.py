@@ -280,6 +280,7 @@ class RotatedSign(Compressor):
 
     capabilities = PURE
     compresses_on_device = True
+    _rotated_bits = 1
     _starts_from_model = True  # one bit of pretrained weights would add a large error to them
 
     def alpha(self, d: int) -> float:
@@ -334,6 +335,7 @@ class RotatedPairs(Compressor):
     """Stands for the two bits of ``rotated_rows``. It has no message, since they share a state."""
 
     capabilities = PURE
+    _rotated_bits = 2
 
     def _compress(self, x: Array, rng: np.random.Generator) -> Message:
         raise ConfigError(

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
-from offbeat.algorithms.compression.contract import Compressor, is_identity
+from offbeat.algorithms.compression.contract import Compressor, is_identity, is_rotated
 from offbeat.core.array_types import Array
 from offbeat.core.tensors import get_namespace, is_tensor, to_numpy
 
@@ -36,8 +36,6 @@ def scale_bucket_sizes(scale: float) -> None:
 
 def choose_bucket_bytes(compressor: Compressor | None, model_bytes: float) -> float:
     """Return the size, before compression, at which a bucket of a model's gradient is full."""
-    from offbeat.algorithms.compression.partition import is_rotated
-
     if is_rotated(compressor):
         return max(ROTATED_SIZE_SHARE * BUCKET_BYTES, model_bytes / MAX_ROTATED_BUCKETS)
     return max(BUCKET_BYTES, model_bytes // MAX_BUCKETS)
@@ -99,8 +97,6 @@ class Layout(NamedTuple):
     @property
     def is_scaled(self) -> bool:
         """Whether the rounds may use per-entry scales, which all nodes must share."""
-        from offbeat.algorithms.compression.partition import is_rotated
-
         if is_rotated(self.compressor):
             return True
         return self.scales_entries and not (self.compressor is None or is_identity(self.compressor))

@@ -11,6 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.base import get_method_name
+from offbeat.algorithms.compression.contract import is_rotated
 from offbeat.algorithms.gossip import Gossip
 from offbeat.core.errors import ComputeError, Diverged
 from offbeat.core.randomness import rng
@@ -146,7 +147,7 @@ def measure_compression(experiment: Experiment) -> tuple[float, float]:
         if length < MAX_COMPRESSED_SIZE:
             shapes.append(shape)
             length += math.prod(shape)
-    from offbeat.algorithms.compression.partition import Partition, PartReducer, is_rotated
+    from offbeat.algorithms.compression.partition import Partition, PartReducer
 
     compressor = owner.compressor.for_shapes(shapes)
     dtype = experiment.task.initial(experiment.seed).dtype

@@ -8,7 +8,7 @@ from torch import Tensor
 from torch.optim import LBFGS, Optimizer, SparseAdam
 
 from offbeat.algorithms.base import ALGORITHMS, get_method_name
-from offbeat.algorithms.compression.contract import made
+from offbeat.algorithms.compression.contract import is_rotated, made
 from offbeat.algorithms.gossip import Gossip
 from offbeat.algorithms.server import Algorithm
 from offbeat.algorithms.server.method import StepSize
@@ -137,7 +137,7 @@ def _check_windows(name: str, plan: "Windows") -> None:
 
 def make_carrier(method: Algorithm) -> Gossip:
     """Return the all-reduce whose kind of loop, messages and checkpoints a server method has."""
-    from offbeat.algorithms.compression.partition import can_partition, is_rotated
+    from offbeat.algorithms.compression.partition import can_partition
 
     name = get_method_name(method)
     compressor = getattr(method, "update_compressor", None) or "identity"

@@ -35,7 +35,7 @@ import numpy as np
 
 from offbeat.algorithms.base import get_method_name
 from offbeat.algorithms.compression import COMPRESSORS
-from offbeat.algorithms.compression.contract import Compressor, is_identity
+from offbeat.algorithms.compression.contract import Compressor, is_identity, is_rotated
 from offbeat.algorithms.gossip import Gossip
 from offbeat.algorithms.server import Algorithm
 from offbeat.runtime.allreduce.buckets import MAX_BUCKETS, choose_bucket_bytes
@@ -54,8 +54,7 @@ BUCKET_BYTES = 25 * 2**20  # DDP's default
 GLOO_PIECE_BYTES = 2**20
 PINNED = 0.1  # the time of a copy through pinned memory, as a share of that of ``gpu_copy``
 MAX_SENDERS = 64  # whose routes stand for those of a larger fleet
-ROTATED = "rotated1", "rotated2"
-QUANTISERS = "int8", "int4", "int1", *ROTATED
+QUANTISERS = "int8", "int4", "int1", "rotated1", "rotated2"
 NEGLIGIBLE_SHARE = 0.005  # of a gradient's time; without costs, the simulator has faster paths
 
 # How often a whole model passes at each of the ``Rates``. "own" is where the model is. "compress"
@@ -179,15 +178,11 @@ def count_vectors(method: Algorithm | Gossip) -> int:
     return 2 if corrects_drift(method) else 1
 
 
-def _get_kind(compressor: Compressor) -> str:
-    return compressor.spec.name if compressor.spec else ""
-
-
 def count_seconds(steps: Steps, rates: Rates, compressor: Compressor, has_gpu: bool) -> float:
     """Return the time of ``steps`` for each byte of the model."""
-    kind = _get_kind(compressor)
+    kind = compressor.spec.name if compressor.spec else ""
     compress = {"bf16": "pass"}.get(kind, "quantise" if kind in QUANTISERS else "sparsify")
-    message, compress = compress, "rotate" if kind in ROTATED else compress
+    message, compress = compress, "rotate" if is_rotated(compressor) else compress
     if has_gpu and kind in QUANTISERS:
         message = "one_bit" if kind == "rotated1" else "integers"
     seconds = 0.0
@@ -249,7 +244,7 @@ def charge_path(
         is_whole = path.transport == "zeromq"
         changes["pieces"] = 1 if is_whole else math.ceil(nbytes / GLOO_PIECE_BYTES)
     buckets = math.ceil(nbytes / BUCKET_BYTES)
-    if (has_rounds := path.transport != "group") or _get_kind(compressor) in ROTATED:
+    if (has_rounds := path.transport != "group") or is_rotated(compressor):
         buckets = min(math.ceil(nbytes / choose_bucket_bytes(compressor, nbytes)), MAX_BUCKETS)
     is_sharded = has_rounds and deployment.shards > 1  # then it cannot overlap
     if path.overlaps and buckets > 1:

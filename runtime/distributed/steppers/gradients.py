@@ -20,7 +20,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from offbeat.algorithms.compression.contract import Compressor
+from offbeat.algorithms.compression.contract import Compressor, is_rotated
 from offbeat.core.errors import ComputeError
 from offbeat.core.parameter_vector import get_dense, get_local
 from offbeat.runtime.allreduce.buckets import Layout, choose_bucket_bytes, divide_into_buckets
@@ -408,8 +408,6 @@ class GradientAverager:
 
 def _divide_into_buckets(parameters: LoopParameters, compressor: Compressor | None) -> list[Bucket]:
     """Return the buckets in order. The last bucket holds the flags, so it has full precision."""
-    from offbeat.algorithms.compression.partition import is_rotated
-
     dtypes = parameters.dtypes
     nbytes = [size * dtype.itemsize for size, dtype in zip(parameters.sizes, dtypes, strict=True)]
     size = choose_bucket_bytes(compressor, sum(nbytes)) if is_rotated(compressor) else BUCKET_BYTES

@@ -66,7 +66,9 @@ class RoundAverager(RoundMethod[GradientDetail]):
         self._optimizers = context.optimizers
         self._connection = context.connection
         self._position = context.position
-        self._copy = GradientCopy(parameters, None if is_warmup else context.setup.method.compressor)
+        self._copy = GradientCopy(
+            parameters, None if is_warmup else context.setup.method.compressor
+        )
         self._divider = divider
         self._is_warmup = is_warmup
         self._is_unchanged = context.setup.is_unchanged
