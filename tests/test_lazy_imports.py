@@ -45,6 +45,10 @@ OWN_MODULES = {
 }
 PRESET_MODULES = {
     "delayed-nesterov": {"offbeat.algorithms.server.nesterov_auto"},
+    "motef": {  # for int4
+        f"offbeat.algorithms.compression.{name}"
+        for name in ("absmax", "blocks", "integers", "sign")
+    },
 }
 TORCH_TASK = """
 import torch, offbeat
