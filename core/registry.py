@@ -28,6 +28,7 @@ from offbeat.core.errors import ConfigError, format_validation_error, suggest_na
 from offbeat.core.imports import load_from_file
 from offbeat.core.limits import check_nesting
 from offbeat.core.names import shorten_labels
+from offbeat.core.shared_options import set_signature
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -256,8 +257,7 @@ def _make_factory(kind: type) -> Callable[..., Any]:
     make.__qualname__ = kind.__qualname__
     make.__module__ = kind.__module__
     make.__doc__ = kind.__doc__
-    make.__annotations__ = {key: p.annotation for key, p in signature.parameters.items()}
-    make.__signature__ = signature  # type: ignore[attr-defined]
+    set_signature(make, signature.replace(return_annotation=signature.empty))
     return make
 
 

@@ -36,6 +36,15 @@ class Default:
     description: str = ""
 
 
+def set_signature(function: Any, signature: inspect.Signature) -> None:
+    """Give a function, and all that will wrap it, a signature and its annotations."""
+    annotations = {key: p.annotation for key, p in signature.parameters.items()}
+    if signature.return_annotation is not signature.empty:
+        annotations["return"] = signature.return_annotation
+    function.__signature__ = signature
+    function.__annotate__ = lambda format: dict(annotations)  # functools.wraps copies only this
+
+
 def expand_options[F: Callable[..., Any]](function: F, positional: bool = False) -> F:
     """Replace ``**options`` in a function's signature by the keys of their ``TypedDict``.
 
@@ -66,9 +75,7 @@ def expand_options[F: Callable[..., Any]](function: F, positional: bool = False)
         bound.apply_defaults()
         return function(**bound.arguments)
 
-    call.__signature__ = expanded  # type: ignore[attr-defined]
-    call.__annotations__ = {parameter.name: parameter.annotation for parameter in parameters}
-    call.__annotations__["return"] = signature.return_annotation
+    set_signature(call, expanded)
     if descriptions and function.__doc__:
         call.__doc__ = _describe_arguments(inspect.cleandoc(function.__doc__), descriptions)
     return cast(F, call)
