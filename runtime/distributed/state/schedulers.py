@@ -3,6 +3,7 @@
 import hashlib
 import heapq
 import inspect
+import sys
 import warnings
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
@@ -19,7 +20,8 @@ from offbeat.runtime.distributed.state.trees import Group, iterate_leaves
 
 MAX_FUNCTION_DEPTH = 4  # how many calls and attributes are followed from a schedule's function
 MAX_LISTED_NUMBERS = 64
-CODE = "code"
+# Bytecode differs between versions of Python. Under different keys, digests are not compared.
+CODE = f"code in Python {sys.version_info.major}.{sys.version_info.minor}"
 
 
 def unwrap_scheduler(candidate: Any) -> Any:
