@@ -1,7 +1,7 @@
 """A script that ``offbeat launch`` forks behaves as it does under a plain ``python``."""
 
-import gzip
 import json
+import lzma
 import os
 import signal
 import subprocess
@@ -21,7 +21,7 @@ from offbeat.runtime.launch.start_method import StartMethod, choose_start_method
 
 FORK, SPAWN = "--start-method=fork", "--start-method=spawn"
 FACTS = """
-import atexit, ctypes, gc, gzip, json, logging, os, signal, sys, threading, time, zipfile
+import atexit, ctypes, gc, json, logging, lzma, os, signal, sys, threading, time, zipfile
 os.environ["OMP_NUM_THREADS"] = os.environ["MKL_NUM_THREADS"] = "2"
 os.environ["PYTHONHASHSEED"] = os.environ["CUDA_VISIBLE_DEVICES"] = "0"
 os.environ["PYTORCH_NVML_BASED_CUDA_CHECK"] = "1"  # as Lightning does
@@ -34,7 +34,7 @@ out = sys.argv[1]
 os.mkdir(out)
 left_open = open(f"{out}/open.txt", "w")
 left_open.write("text")
-packed = gzip.open(f"{out}/packed.gz", "wt")
+packed = lzma.open(f"{out}/packed.xz", "wt")
 packed.write("packed")
 archive = zipfile.ZipFile(f"{out}/archive.zip", "w")
 archive.writestr("name", "stored")
@@ -115,7 +115,7 @@ def read_results(folder):
     return json.loads((folder / "facts.json").read_text()) | {
         "files": sorted(path.name for path in folder.iterdir()),
         "texts": [(folder / name).read_text() for name in ("open.txt", "c.txt")],
-        "packed": gzip.decompress((folder / "packed.gz").read_bytes()),
+        "packed": lzma.decompress((folder / "packed.xz").read_bytes()),
         "archive": zipfile.Path(folder / "archive.zip", "name").read_text(),
     }
 
