@@ -47,6 +47,7 @@ DDP, INT4 = "ddp", "allreduce(compressor=int4)"
 UNDER_TORCHRUN = " under torchrun"
 METHODS = {  # with whether it has ``balance`` against a straggler
     INT4: True,
+    "allreduce(compressor=rotated2)": True,
     "async-allreduce(compressor=int4, overlap=true)": False,
     "async-diloco(compressor=int4)": False,
     "shuffled-auto(compressor=int4)": True,

@@ -35,6 +35,7 @@ import offbeat
 
 BALANCED = "allreduce, balance"
 DILOCO = "async-diloco, int4"
+TWO_BITS = "allreduce, rotated2"
 MOTEF, ONE_BIT = "motef-auto", "motef-pairs"
 SHUFFLED, NESTEROV = "shuffled-auto, int4, balance", "delayed-nesterov-auto, int4"
 LAUNCHED_INT4 = ["launch, int4", "launch, allreduce, int4"]
@@ -45,11 +46,13 @@ QUICK_FIELDS = {  # the contenders that run after DDP
     "slow links": [
         POWER_SGD,
         "allreduce, int4",
+        TWO_BITS,
         "async-allreduce, int4",
         *LAUNCHED_INT4,
         ONE_BIT,
         f"launch, {ONE_BIT}",
     ],
+    "very slow links": [POWER_SGD, "allreduce, int4", TWO_BITS],
     "both": ["allreduce, int4, balance", NESTEROV],
     "two sites": ["motef-auto, rotated1"],
 }
@@ -58,6 +61,7 @@ FURTHER_FIELDS = {  # those that a full race adds
         FLOAT16,
         POWER_SGD,
         "allreduce, int4",
+        TWO_BITS,
         "async-allreduce, int4",
         DILOCO,
         "dsgd",
@@ -87,6 +91,7 @@ FURTHER_FIELDS = {  # those that a full race adds
         "launch, motef-auto, rotated1",
         "launch, motef-auto, rotated1, one peer",
     ],
+    "very slow links": ["launch, allreduce, int4", f"launch, {TWO_BITS}"],
     "both": [POWER_SGD, "async-allreduce, int4", "async-allreduce, int4, balance", DILOCO],
     "two sites": [POWER_SGD, "allreduce, int4", MOTEF],
 }

@@ -32,6 +32,7 @@ CASES = {
     "equal, micro-batches": Case(0.5, micro_batches=4),
     "straggler": Case(0.5, stragglers=1, micro_batches=4),
     "slow links": Case(4),
+    "very slow links": Case(16),
     "both": Case(4, stragglers=1, micro_batches=4),
     "two sites": Case(0.5, site_share=1 / 8),
 }
@@ -51,6 +52,7 @@ CONTENDERS = {
     POWER_SGD: Contender(hook="powersgd"),
     "allreduce": PLAIN,
     "allreduce, int4": INT4,
+    "allreduce, rotated2": Contender(method="allreduce(compressor=rotated2)"),
     "allreduce, balance": PLAIN._replace(divides_steps=True),
     "allreduce, int4, balance": INT4._replace(divides_steps=True),
     "async-allreduce": ASYNC,
@@ -81,6 +83,7 @@ LAUNCHED = (
     "asgrad, int4",
     "asgrad, int4, balance",
     "allreduce, int4",
+    "allreduce, rotated2",
     "allreduce, int4, balance",
     "shuffled-auto, int4",
     "shuffled-auto, int4, balance",
