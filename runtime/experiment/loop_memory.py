@@ -6,6 +6,7 @@ It counts "models": vectors of the trainable parameters in float32, also if they
 
 from typing import TYPE_CHECKING, NamedTuple
 
+from offbeat.algorithms.compression.contract import is_rotated
 from offbeat.algorithms.gossip.contract import Gossip
 from offbeat.runtime.experiment.memory import ADAM_STATES, COMPRESSION_MODELS, count_peer_models
 from offbeat.runtime.experiment.training import (
@@ -21,6 +22,7 @@ if TYPE_CHECKING:
     from offbeat.algorithms.server import Algorithm
 
 QUANTISATION_ERRORS = 1.5  # of the vector, and of the part that a rank adds: at most half
+ROTATION_SIZES = 0.25  # a byte for each entry, in place of those errors
 QUANTISATION_BUFFERS = 2  # the blocks with their padding, and the bytes
 ROUND_VECTORS = 2  # the copy of a gradient, and the mean
 ENCODED = 0.5  # their bytes
@@ -60,9 +62,10 @@ def estimate_loop_memory(
         return _estimate_replicated_server(method)
     if (method._may_sum_copies or method._exchanges_in_pairs) and not method.exact:
         return LoopMemory(_count_tracking_models(method, neighbours, is_fixed), 0)
+    errors = ROTATION_SIZES if is_rotated(method.compressor) else QUANTISATION_ERRORS
     if has_gradient_rounds(method):
         # A round that may be repeated holds the errors from before it too.
-        vectors = ROUND_VECTORS + (0 if method.exact else 2 * QUANTISATION_ERRORS + ENCODED)
+        vectors = ROUND_VECTORS + (0 if method.exact else 2 * errors + ENCODED)
         gpu, host = (1, vectors + QUEUED_MEANS) if offload else (vectors, QUEUED_MEANS)
         return LoopMemory(gpu + LOOK_AHEAD * bool(method.usual_delay), host)
     if has_outer_rounds(method):
@@ -77,7 +80,7 @@ def estimate_loop_memory(
     if not is_all_reduce_sgd(method):
         return LoopMemory(count_peer_models(method, neighbours, is_fixed), 0)
     if method.optimizer_use == "mean":
-        return LoopMemory(1 if method.exact else 1 + QUANTISATION_ERRORS + QUANTISATION_BUFFERS, 0)
+        return LoopMemory(1 if method.exact else 1 + errors + QUANTISATION_BUFFERS, 0)
     if method.is_plain_sgd and method.lr == 1 and not method.momentum:
         return LoopMemory(LOCAL_SGD, 0)
     return _place(_count_outer_state(method) + 1 / fragments, bool(offload))
