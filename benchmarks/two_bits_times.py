@@ -1,4 +1,4 @@
-"""Emulate DDP's steps with each all-reduce, on the clusters of ``advised_times.py`` with slow links.
+"""Emulate DDP's steps with each all-reduce, on the slow clusters of ``advised_times.py``.
 
 Emulated time does not depend on the host, which need not be idle.
 """
