@@ -94,6 +94,15 @@ def has_unequal_workers(fleet: Fleet) -> bool:
     return not np.allclose(steps_s, steps_s[0])
 
 
+def find_equal_speeds(fleet: Fleet) -> float | str | None:
+    """Return the speeds of the fleet if all were like its fastest worker; None if they are."""
+    if fleet.law().measured:
+        return "real" if fleet.stragglers else None
+    if not has_unequal_workers(fleet):
+        return None
+    return float(f"{sample_steps(fleet).mean(axis=1).min():.4g}")
+
+
 def sample_steps(fleet: Fleet) -> NDArray:
     """Return the seconds of each worker's first steps, ``[n, SAMPLED_STEPS]``."""
     timing = fleet.timing(0, 0)

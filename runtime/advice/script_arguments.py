@@ -1,4 +1,4 @@
-"""``--length`` and ``--tune`` of ``offbeat advise`` for a script, and their placeholders."""
+"""The options of ``offbeat advise`` that shape a race, and the placeholders of its script."""
 
 import math
 import re
@@ -9,11 +9,12 @@ from contextlib import suppress
 from offbeat.core.errors import ConfigError
 from offbeat.core.logs import log
 from offbeat.runtime.launch.method_options import METHOD_OPTIONS
-from offbeat.runtime.studies.race import LENGTH
+from offbeat.runtime.studies.race import LENGTH, PROGRESS_FACTOR
 from offbeat.runtime.studies.script_command import FLEET, OUT, SEED
 from offbeat.runtime.studies.study_table import LABEL, Grid
 
 NAME = r"[A-Za-z_][\w.-]*"
+MAX_WITHIN = 1 / PROGRESS_FACTOR  # from there, a method that learns nothing would pass
 RESERVED = (SEED, OUT, LENGTH, FLEET, *METHOD_OPTIONS, LABEL.removesuffix("."))
 
 
@@ -28,6 +29,21 @@ def parse_length(text: str) -> float:
             return int(length) if length.is_integer() and "." not in text else length
     raise ConfigError(
         f'--length must be a positive number, such as the epochs of your DDP run, not "{text}".'
+    )
+
+
+def parse_within(text: str) -> float:
+    """Return the share of ``--within``.
+
+    >>> parse_within("0.5%"), parse_within("0.02")
+    (0.005, 0.02)
+    """
+    with suppress(ValueError):
+        share = float(text[:-1]) / 100 if text.endswith("%") else float(text)
+        if 0 <= share < MAX_WITHIN:
+            return share
+    raise ConfigError(
+        f'--within must be a share below {MAX_WITHIN:.0%}, such as 0.5% or 0.005, not "{text}".'
     )
 
 

@@ -16,8 +16,13 @@ from offbeat.algorithms.base import ALGORITHMS, is_torch_ddp
 from offbeat.core.errors import ConfigError, suggest_name
 from offbeat.core.registry import FILE_REFERENCE
 from offbeat.runtime.advice.candidates import MAX_LOCAL_STEPS, MIN_LOCAL_STEPS, MIN_ROUNDS
-from offbeat.runtime.advice.cluster import DEVICES, has_unequal_workers
-from offbeat.runtime.advice.script_arguments import parse_candidates, parse_length, write_command
+from offbeat.runtime.advice.cluster import DEVICES, find_equal_speeds, has_unequal_workers
+from offbeat.runtime.advice.script_arguments import (
+    parse_candidates,
+    parse_length,
+    parse_within,
+    write_command,
+)
 from offbeat.runtime.emulation.fleets import needs_emulation, parse_fleet
 from offbeat.runtime.experiment.components import make_part
 from offbeat.runtime.experiment.fitting import get_own_topology
@@ -65,6 +70,7 @@ class Request(NamedTuple):
         candidates: The values to try for each other placeholder.
         further: The spec strings of the user's own entrants.
         metrics: The texts of ``--metric``; None for a ported script.
+        within: The share of ``--within``, if it is given.
     """
 
     script: Path
@@ -74,6 +80,7 @@ class Request(NamedTuple):
     candidates: Grid
     further: Sequence[str] = ()
     metrics: Sequence[str] | None = None
+    within: float | None = None
 
 
 def make_request(
@@ -85,6 +92,7 @@ def make_request(
     tune: Sequence[str] = (),
     also: Sequence[str] = (),
     metrics: Sequence[str] | None = None,
+    within: str | float | None = None,
 ) -> Request:
     """Return the request of these options, or raise ConfigError."""
     first_length = None if length is None else parse_length(length)
@@ -100,7 +108,8 @@ def make_request(
         if metrics is not None:
             check_method(text, is_balanced=False)
     check_metrics(metrics or [])
-    return Request(script, command, fleet, first_length, candidates, also, metrics)
+    share = None if within is None else parse_within(str(within))
+    return Request(script, command, fleet, first_length, candidates, also, metrics, share)
 
 
 def complete_fleet_text(text: str, device: str | None) -> str:
@@ -153,7 +162,8 @@ def make_study_table(
         lambda found: found[0].replace("{", "{{").replace("}", "}}"), request.fleet
     )
     has_seed = any(found[1] == "seed" for found in PLACEHOLDER.finditer(request.command))
-    options = {"metric": metric, race.LENGTH: request.length}
+    options: Table = {"metric": metric, race.LENGTH: request.length, "within": request.within}
+    options["equal_speeds"] = find_equal_speeds(parse_fleet(request.fleet))
     experiment: Table = {"script": request.command}
     if request.metrics is not None:
         experiment = {"ddp": request.command, METRIC: list(request.metrics)}
@@ -242,6 +252,10 @@ def choose_methods(
         "MoTEF": Choice("motef-pairs", balances),
         "async DiLoCo": Choice(diloco, resizes, _choose_local_steps(summary, is_quantised)),
     }
+    if is_quantised:  # int4 stays, since two bits lose more with Muon and with skewed classes
+        choices["2-bit all-reduce"] = Choice("allreduce(compressor=rotated2)", balances)
+    if is_quantised and has_unequal_workers(fleet) and not is_unchanged:
+        choices["2-bit async all-reduce"] = Choice("async-allreduce(compressor=rotated2)", balances)
     if is_unchanged:
         del choices["async all-reduce"]
     if summary["has_own_data"]:  # which may or may not be alike

@@ -43,8 +43,21 @@ def advise(
     ] = None,
     steps: Annotated[int | None, typer.Option(help="The steps of your DDP run.")] = None,
     minutes: Annotated[
-        float, typer.Option(help="The budget for trials. 0 gives only the safe answer.")
-    ] = advising.MINUTES,
+        float | None,
+        typer.Option(
+            help="The budget of the race; the same command continues it. For a model, the default "
+            "is 10, and 0 gives only the quick answer.",
+            min=0,
+        ),
+    ] = None,
+    within: Annotated[
+        str | None,
+        typer.Option(
+            metavar="SHARE",
+            help="How much worse than DDP a method may end, as a share of DDP's result. It may "
+            "also lack at most five times that share of DDP's progress. The default is 1%.",
+        ),
+    ] = None,
     overrides: Annotated[
         list[str] | None,
         typer.Option("--set", metavar="KEY=VALUE", help="Override a setting, as stop.epochs=3."),
@@ -135,7 +148,6 @@ def advise(
         from offbeat.runtime.cli.advise_script import advise_script
 
         unused = {"optimizer": optimizer, "scheduler": scheduler, "steps": steps}
-        unused["minutes"] = None if minutes == advising.MINUTES else str(minutes)
         if options := [key for key, value in unused.items() if value is not None]:
             raise ConfigError(
                 f"--{options[0]} cannot be combined with {option}, which decides that itself. If "
@@ -151,9 +163,17 @@ def advise(
         folder = None if out_source is None or out_source.name == "DEFAULT" else out
         metrics = None if ddp is None else metric or []
         request = make_request(
-            script.expanduser(), words, task, device, length, tune or [], also or [], metrics
+            script.expanduser(),
+            words,
+            task,
+            device,
+            length,
+            tune or [],
+            also or [],
+            metrics,
+            within,
         )
-        advise_script(request, folder, overrides or [])
+        advise_script(request, folder, overrides or [], minutes)
         return
     if length is not None or tune:
         raise ConfigError(
@@ -168,6 +188,7 @@ def advise(
         raise ConfigError(
             f'"{arguments[0]}" has no use. Put the fleet in quotes, or pass a script with --ddp.'
         )
+    minutes = advising.MINUTES if minutes is None else minutes
     table = advising.read_settings(task)
     stop = None if steps is None else {"steps": steps}
     named = {"fleet": fleet, "optimizer": optimizer, "scheduler": scheduler, "stop": stop}

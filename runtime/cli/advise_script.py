@@ -3,6 +3,7 @@
 import shlex
 from collections.abc import Mapping, Sequence
 from pathlib import Path
+from time import monotonic
 
 import tomli_w
 import typer
@@ -28,12 +29,15 @@ from offbeat.runtime.studies.study import Study
 STUDY_FILE = "methods.toml"
 
 
-def advise_script(request: Request, out: Path | None, overrides: Sequence[str]) -> None:
+def advise_script(
+    request: Request, out: Path | None, overrides: Sequence[str], minutes: float | None = None
+) -> None:
     """Compare the methods on an emulated fleet. The ``overrides`` change the study's keys."""
 
     def make_study(choices: Mapping[str, Choice], metric: str | None = None) -> Study:
         return Study.made(script_study.make_study_table(request, choices, metric), overrides)
 
+    deadline_s = monotonic() + 60 * studied.check_minutes(minutes)
     first = make_study(script_study.DDP)
     folder = studied.find_study_folder(first.name, out)
     first = first.for_folder(folder)
@@ -54,13 +58,14 @@ def advise_script(request: Request, out: Path | None, overrides: Sequence[str]) 
         choices = script_study.choose_methods(fleet, folder / FOLDERS / cell.key, request.further)
         study = make_study(choices, metric)
         write_atomically(folder / STUDY_FILE, tomli_w.dumps(study.source).encode())
-        if others := len(choices) - 1:
-            print_plain(f"That took {line['wall_s']:.0f} s. {others} other methods follow.")
-        result = studied.study(study, folder, retry=True)
+        left = None if minutes is None else max(0.0, deadline_s - monotonic()) / 60
+        result = studied.study(study, folder, retry=True, minutes=left)
 
     print_study(result, reused=result.reused - sum(row["cell"] in new_keys for row in result.rows))
     if (race := result.study.race) is None:
         _print_line_for_target(folder, choices)
+    elif not race.is_finished:
+        return
     elif not race.has_result:
         raise typer.Exit(1)
     if study.script is not None and "seed" in study.script.placeholders:

@@ -79,15 +79,21 @@ def study(
         list[str] | None,
         typer.Option("--set", metavar="KEY=VALUE", help="Override a key of the file."),
     ] = None,
+    minutes: Annotated[
+        float | None,
+        typer.Option(help="Stop with the first run that ends after so many minutes.", min=0),
+    ] = None,
 ) -> None:
     """Run or continue a sweep of a script or a task, and write its table and report."""
     sweep = Study.read(file, overrides or [], quick)
     folder = studied.find_study_folder(sweep.name, out)
     with exit_on_interrupt(folder):
         result = studied.study(
-            sweep, folder, jobs=jobs, engine=engine, retry=retry, folders=folders
+            sweep, folder, jobs=jobs, engine=engine, retry=retry, folders=folders, minutes=minutes
         )
     print_study(result, result.reused)
+    if minutes is not None and (missing := sweep.plan(sweep.read_done(folder))[0]):
+        print_plain(f"At least {len(missing):,} runs are missing. The same command continues.")
 
 
 @contextmanager

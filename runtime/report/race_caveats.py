@@ -14,7 +14,7 @@ from offbeat.runtime.report.race_verdict import (
     name_entrant,
 )
 from offbeat.runtime.studies.lines import get_curve
-from offbeat.runtime.studies.race import LENGTH, LENGTH_FACTORS, MARGIN, Entrant, Race
+from offbeat.runtime.studies.race import LENGTH, LENGTH_FACTORS, Entrant, Race
 
 MIN_EVALUATED_SHARE = 0.98  # of a run's steps, up to its last evaluation
 NOTABLE_SHARE = 0.1  # of a run's time, in the script's own collectives
@@ -118,7 +118,7 @@ def _describe_port_gains(race: Race) -> list[str]:
 def _question_metric(race: Race) -> list[str]:
     """Return the reasons for which the last evaluation may be a poor measure of a model."""
     caveats = []
-    curves, result = race.list_ddp_curves(), race.ddp.average(race.metric)
+    curves, result = race.list_ddp_curves(), race.find_result(race.ddp)
     first = race.sign * fmean(curve[0] for curve in curves)
     if min(map(len, curves)) > 1 and race.sign * first <= race.sign * race.limit:
         caveats.append(
@@ -128,7 +128,7 @@ def _question_metric(race: Race) -> list[str]:
         )
     elif not race.has_range and abs(result) < NEAR_ZERO * abs(first - result):
         caveats.append(
-            f"The {race.metric} of ddp ends so near 0 that {MARGIN:.0%} of it is a very narrow "
+            f"The {race.metric} of ddp ends so near 0 that a share of it is a very narrow "
             "margin. The range of several seeds would be a better one."
         )
     for entrant in filter(None, [race.ddp, race.winner]):

@@ -14,7 +14,7 @@ from offbeat.algorithms.gossip.ddp_hooks import find_hook
 from offbeat.runtime.experiment.fitting import DEFAULT_TOPOLOGY, get_own_topology
 from offbeat.runtime.run.loop_folder import TRAINING_LOOP
 from offbeat.runtime.studies.lines import Line, Table
-from offbeat.runtime.studies.race import MARGIN, RANGE_SEEDS, Entrant, Race
+from offbeat.runtime.studies.race import MIN_GAIN, PROGRESS_FACTOR, RANGE_SEEDS, Entrant, Race
 from offbeat.runtime.studies.script_command import OWN_FOLDER, list_launch_options
 from offbeat.runtime.studies.search import Setting
 from offbeat.runtime.studies.study import Study
@@ -22,6 +22,7 @@ from offbeat.runtime.studies.table import format_axis_value
 
 DIGITS = 4  # of a result, unless more are needed to tell it from DDP's
 MAX_DIGITS = 10
+INDENT = "  "  # of the lines of a verdict that the reader copies
 OUT_FOLDER = "runs/advised"  # for {out} in an advised command
 
 
@@ -159,19 +160,83 @@ class RaceVerdict:
             ]
             return "\n".join([*lines, *self._describe_launch(race.ddp)])
         if not race.is_finished or (race.has_result and not race.rivals):
-            return "There is no verdict yet, since runs are missing. Repeat the command to go on."
+            return "\n".join(self._describe_unfinished())
         if not race.has_result:
             return self._describe_missing_result()
-        describe_use = self._describe_launch if self.is_unchanged else self._describe_use
         lines = [
             self._describe_ddp() if race.winner is None else self._describe_winner(race.winner),
+            *self._describe_how(race.winner or race.ddp),
+            *self._describe_safe_choice(),
+            self._describe_equal_speeds(),
+            self._describe_overfitting(),
             self._describe_margin(),
             describe_own_models(
                 {name_entrant(one): list(one.lines.values()) for one in self.sort_entrants()}
             ),
-            *describe_use(race.winner or race.ddp),
         ]
         return "\n".join(filter(None, lines))
+
+    def _describe_how(self, advised: Entrant) -> list[str]:
+        return (self._describe_launch if self.is_unchanged else self._describe_use)(advised)
+
+    def _describe_unfinished(self) -> list[str]:
+        """Return that runs are missing, and which method leads among those that have run."""
+        race = self.race
+        lines = ["There is no verdict yet, since runs are missing. Repeat the command to go on."]
+        if race.safe_choice is not None:
+            return lines + self._describe_safe_choice()
+        if not (race.has_ddp_finished and race.has_result):
+            return lines
+        finished = [one for one in race.rivals if one.is_finished and race.ends_well(one)]
+        if finished and race.find_gain(leader := max(finished, key=race.find_gain)) > MIN_GAIN:
+            lines.append(
+                f"So far, {describe_settings(leader)} leads: {race.find_gain(leader):.2f} times "
+                f"sooner than ddp, and {self._describe_gap(leader)}. That is not confirmed."
+            )
+        return lines
+
+    def _describe_safe_choice(self) -> list[str]:
+        race, safe = self.race, self.race.safe_choice
+        subject = "method that takes DDP's own steps with one model"
+        if safe is None:
+            return [f"No {subject} ends as well a tenth sooner."] if race.winner else []
+        if safe is race.winner:
+            return [f"It is also the soonest {subject}."]
+        text = (
+            f"The soonest {subject} is {self._name_with_values(safe)}: "
+            f"{race.find_gain(safe):.2f} times sooner than ddp, and {self._describe_gap(safe)}."
+        )
+        return [text, *(line for line in self._describe_how(safe) if line.startswith(INDENT))]
+
+    def _describe_equal_speeds(self) -> str:
+        race, sentences = self.race, []
+        for entrant in self.sort_entrants():
+            if (equal := entrant.on_equal_speeds) is None:
+                continue
+            if entrant is race.winner:
+                sentences.append(
+                    f"With equal speeds, {name_entrant(entrant)} ends as well too: "
+                    f"{self._describe_gap(equal)}."
+                )
+            elif not race.is_within_limit(equal):
+                has_result = math.isfinite(race.find_result(equal))
+                outcome = f"ends {self._describe_gap(equal)}" if has_result else "diverges"
+                if equal.errors:
+                    outcome = f"fails ({next(iter(equal.errors.values()))})"
+                sentences.append(
+                    f"{name_entrant(entrant)} is not advised, since it {outcome} with equal speeds."
+                )
+        return " ".join(sentences)
+
+    def _describe_overfitting(self) -> str:
+        race = self.race
+        if not race.overfits:
+            return ""
+        return (
+            f"ddp overfits, or is noisy: its {race.metric} ends at "
+            f"{race.ddp.average(race.metric):.{DIGITS}g}. So the result of every run is its best "
+            "evaluation, and your script should keep that model."
+        )
 
     def _describe_missing_result(self) -> str:
         for seed, error in self.race.ddp.errors.items():
@@ -193,17 +258,25 @@ class RaceVerdict:
         return f"{value:.{digits}g}"
 
     def _describe_end(self, entrant: Entrant) -> str:
-        value = self._format_value(entrant.average(self.race.metric))
+        value = self._format_value(self.race.find_result(entrant))
         return f"{value} after {format_time(entrant.average('time_s'))}"
 
+    def _describe_gap(self, entrant: Entrant) -> str:
+        """Return how far a method's result is from that of ``ddp`` on the same seeds."""
+        reference = self.race.find_result(self.race.ddp, entrant.seeds)
+        return self._describe_distance(self.race.find_result(entrant), reference)
+
+    def _name_with_values(self, entrant: Entrant) -> str:
+        values = [f"{key}={entrant.axes[key]}" for key in self.study.tuned_keys]
+        return name_entrant(entrant) + (f" with {join_names(values)}" if values else "")
+
     def _describe_winner(self, winner: Entrant) -> str:
-        race, name = self.race, name_entrant(winner)
-        if values := [f"{key}={winner.axes[key]}" for key in self.study.tuned_keys]:
-            name += f" with {join_names(values)}"
+        race = self.race
         return (
-            f"Use {name}: it ends as well as ddp, {race.find_gain(winner):.2f} times sooner. Its "
-            f"{race.metric} is {self._describe_end(winner)}, and ddp's "
-            f"{self._describe_end(race.ddp)}."
+            f"Use {self._name_with_values(winner)}: it ends as well as ddp, "
+            f"{race.find_gain(winner):.2f} times sooner. Its {race.metric} is "
+            f"{self._describe_end(winner)}, and ddp's {self._describe_end(race.ddp)}: "
+            f"{self._describe_gap(winner)}."
         )
 
     def _describe_ddp(self) -> str:
@@ -220,25 +293,39 @@ class RaceVerdict:
         rival = max(as_good or finite, key=race.find_gain)
         return (
             f"{text} The closest, {name_entrant(rival)}, is {race.find_gain(rival):.2f} times as "
-            f"fast, with {self._describe_end(rival)}."
+            f"fast, with {self._describe_end(rival)}: {self._describe_gap(rival)}."
         )
 
     def _describe_margin(self) -> str:
         race = self.race
-        if race.has_range:
+        share, result = race.margin_share, race.find_result(race.ddp)
+        text = (
+            f"A method ends as well if its {race.metric} is {race.limit:.{DIGITS}g} or better: "
+            f"within {100 * share:g}% of ddp's"
+        )
+        if race.uses_range:
             best, *_, worst = race.list_ddp_results()
-            return (
-                f"These are means of {len(race.seeds)} seeds. A method ends as well if its mean is "
-                f"within the range of ddp, {best:.{DIGITS}g} to {worst:.{DIGITS}g}, or better."
+            text += f" or within the range of ddp, {best:.{DIGITS}g} to {worst:.{DIGITS}g}"
+        if (progress := race.find_progress(result)) is None:
+            text += (
+                ". What ddp has gained is unknown, so a method that learns less may pass: evaluate "
+                "before the first step too."
             )
-        text = f"A method ends as well if it is within {MARGIN:.0%} of ddp, or better."
+        else:
+            text += (
+                f", and within {100 * PROGRESS_FACTOR * share:g}% of the {progress:.3g} that ddp "
+                "has gained since its first evaluation."
+            )
+        text += " --within changes that."
+        if race.has_range:
+            return f"{text} These are means of {len(race.seeds)} seeds."
         if self.study.script is None or "seed" not in self.study.script.placeholders:
             return (
                 f"{text} Another seed may change that: to try {RANGE_SEEDS}, give the script an "
                 "argument such as --seed {seed}."
             )
         if len(race.seeds) < RANGE_SEEDS:
-            return f"{text} With {RANGE_SEEDS} seeds, the range of ddp would decide."
+            return f"{text} With {RANGE_SEEDS} seeds, the range of ddp would count too."
         return f"{text} All seeds gave ddp the same run, so the script seems to ignore {{seed}}."
 
     def _describe_launch(self, advised: Entrant) -> list[str]:
@@ -247,7 +334,7 @@ class RaceVerdict:
         table = self.study.script.make_table(advised.axes, advised.seeds[0])
         return [
             "Run it as follows. On real machines, put --hosts gpu1,gpu2 in place of the fleet.",
-            f"  {write_launch_line(table)}",
+            INDENT + write_launch_line(table),
         ]
 
     def _describe_use(self, advised: Entrant) -> list[str]:
@@ -259,10 +346,10 @@ class RaceVerdict:
             lines = ["That is PyTorch's own hook. Add it to your DistributedDataParallel script:"]
         else:
             lines = ["Put this into your script, and keep further arguments such as seed:"]
-        lines += [f"  {line}" for line in write_script_lines(advised.axes, recorded)]
+        lines += [INDENT + line for line in write_script_lines(advised.axes, recorded)]
         if self.study.script is not None and self.study.tuned_keys:
             values = {key: advised.axes[key] for key in self.study.tuned_keys}
-            lines += ["Run it as:", f"  {self.study.script.format_command(values)}"]
+            lines += ["Run it as:", INDENT + self.study.script.format_command(values)]
         dropped = recorded.get("dropped", [])
         if dropped:
             lines.append(
@@ -309,7 +396,9 @@ class RaceVerdict:
             return "diverged"
         if entrant.seeds != race.seeds:
             return "not first"
-        return "as good" if race.ends_well(entrant) else "ends worse"
+        if not race.is_within_limit(entrant):
+            return "ends worse"
+        return "as good" if race.ends_well(entrant) else "worse with equal speeds"
 
     def _format_numbers(self, entrant: Entrant) -> list[str]:
         race = self.race
@@ -317,12 +406,11 @@ class RaceVerdict:
             return ["", "", "", ""]
         seconds = format_time(entrant.average("time_s")).removesuffix(" s")
         times = [seconds, f"{race.find_gain(entrant):.2f}"]
-        if math.isnan(value := entrant.average(race.metric)):
+        if math.isnan(value := race.find_result(entrant)):
             return [*times, "", ""]
         if entrant is race.ddp:
             return [*times, self._format_value(value), ""]
-        reference = race.ddp.average(race.metric, entrant.seeds)
-        return [*times, self._format_value(value), self._describe_distance(value, reference)]
+        return [*times, self._format_value(value), self._describe_gap(entrant)]
 
     def _describe_distance(self, value: float, reference: float) -> str:
         """Return the difference as a share of DDP's result, or as it is if it exceeds that."""
@@ -331,5 +419,6 @@ class RaceVerdict:
         side = "worse" if self.race.sign * (value - reference) > 0 else "better"
         distance = abs(value - reference)
         if distance < abs(reference):
-            return f"{distance / abs(reference):.1%} {side}"
+            share = distance / abs(reference)
+            return f"{share:.1%} {side}" if share >= 0.001 else f"{share:.2%} {side}"
         return f"{distance:.3g} {side}"

@@ -1,11 +1,14 @@
 """``offbeat.study``, which runs a parameter sweep, and the ``StudyResult`` that it returns."""
 
 import html
+import math
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
+from statistics import fmean
+from time import monotonic
 from typing import TYPE_CHECKING, Any
 
 from offbeat.core.errors import ConfigError, OffbeatError
@@ -17,6 +20,7 @@ from offbeat.runtime.api.shown import ProgressBar, render_html_table
 from offbeat.runtime.experiment.metrics import TEST_METRICS, describe
 from offbeat.runtime.report import report
 from offbeat.runtime.report.collection import RunCollection
+from offbeat.runtime.report.race_duration import describe_duration
 from offbeat.runtime.report.speedups import add_speedups
 from offbeat.runtime.studies import table as tables
 from offbeat.runtime.studies.graphs import store_graphs
@@ -242,6 +246,7 @@ def study(
     retry: bool = False,
     folders: bool = False,
     progress: Progress | bool = True,
+    minutes: float | None = None,
 ) -> StudyResult:
     """Run a grid of experiments with tuning and seeds. Runs that the folder has are not repeated.
 
@@ -262,6 +267,8 @@ def study(
         folders: Whether each run keeps a run folder, with its trace and checkpoints.
         progress: Whether to show a progress bar in a terminal or notebook; or a function that
             receives the number of runs done, the number to do, and the number that failed.
+        minutes: A budget. The first run that ends after it is the last, and the same call goes on
+            from there.
 
     Returns:
         The rows of all runs, with methods for figures, tables and a report.
@@ -270,6 +277,7 @@ def study(
         ConfigError: The study is invalid. This is found before any run starts.
         StorageError: The folder cannot be read or written.
     """
+    deadline_s = monotonic() + 60 * check_minutes(minutes)
     if isinstance(source, Study):
         sweep = source
     elif isinstance(source, Mapping):
@@ -283,9 +291,24 @@ def study(
     labels = sweep.read_labels(folder)
     new_keys = set()
     prints_runs = progress is True and sweep.script is not None and not sys.stderr.isatty()
+    needs_estimate = progress is True and sweep.has_race
+
+    def print_estimate(lines: Iterable[Line]) -> None:
+        nonlocal needs_estimate
+        times_s = [line["wall_s"] for line in lines if "error" not in line]
+        if needs_estimate and times_s:
+            needs_estimate = False
+            text = describe_duration(sweep, len(times_s), fmean(times_s), jobs, minutes)
+            print(text, file=sys.stderr)
+
+    if needs_estimate:
+        stored = sweep.read_done(folder)
+        if sweep.plan(stored)[0]:
+            print_estimate(stored[key] for key in sweep.planned if key in stored)
 
     def note_run(cell: Cell, line: Line, done: int, total: int) -> None:
         new_keys.add(cell.key)
+        print_estimate([line])
         if prints_runs:
             keys = [key for key in cell.axes if key not in sweep.labelled_keys]
             name = tables.label_setting({key: labels.get(key, cell.axes[key]) for key in keys})
@@ -310,6 +333,7 @@ def study(
             folders=folders,
             progress=report_progress,
             on_run=note_run,
+            deadline_s=deadline_s,
         )
     rows = build_rows(sweep, cells)
     metric = None if sweep.script is None else _add_gains(rows, sweep, folder)
@@ -325,6 +349,15 @@ def study(
         log.warning("%s", warning)
     _write_files(result)
     return result
+
+
+def check_minutes(minutes: object) -> float:
+    """Return a budget in minutes, which is infinite for None; or raise ConfigError."""
+    if minutes is None:
+        return math.inf
+    if isinstance(minutes, bool) or not isinstance(minutes, int | float) or not minutes >= 0:
+        raise ConfigError(f"minutes must be a positive number or 0, not {minutes!r}.")
+    return minutes
 
 
 def _add_gains(rows: Sequence[Row], study: Study, folder: Path) -> str | None:

@@ -2,7 +2,9 @@
 
 Only whole runs are compared, since a decaying learning rate makes any earlier value misleading.
 ``ddp`` runs on all seeds, and every other method on the first. Then the soonest method gets the
-other seeds, or a longer run if it has ended worse, until none is left that could be first.
+other seeds, then runs with equal speeds, and longer runs if it has ended worse in either, until
+none is left that could be first. The same search among the methods that take DDP's own steps with
+one model finds the safe choice.
 
 Like the search for tuned values, the race has no state. It is repeated from the start whenever
 more runs have finished, so it makes the same choices after an interruption.
@@ -10,10 +12,12 @@ more runs have finished, so it makes the same choices after an interruption.
 
 import math
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from statistics import mean
+from typing import Literal
 
-from offbeat.core.registry import Positive, PositiveInt, settings
+from offbeat.core.registry import Fraction, Positive, PositiveInt, settings
 from offbeat.runtime.experiment import metrics
 from offbeat.runtime.experiment.divergence import describe_divergence
 from offbeat.runtime.studies.lines import Line, get_curve
@@ -26,10 +30,16 @@ LENGTH = "length"  # the placeholder of a run's length
 MIN_GAIN = 1.1  # in speed, below which a change is not worth its risk
 UNCHANGED_TIE = 1.01  # such a script's methods all take every step, so their times are often equal
 RANGE_SEEDS = 3  # the fewest whose range is the margin
-MARGIN = 0.02  # of DDP's result, if there is no range
+WITHIN = 0.01  # of DDP's result
+PROGRESS_FACTOR = 5  # the margin is also at most this times that share of DDP's progress
+NO_STRAGGLERS = "0x1"  # unlike an empty text, this also overrules a fleet file
 LENGTH_FACTORS = (1.25, 1.5, 2, 3, 4, 6, 8)
 
 ReadLine = Callable[[Setting, int], Line | None]  # returns a seed's run, or None if it is missing
+
+
+class _MissingRunsError(Exception):
+    """Ends a search that needs runs which have not finished."""
 
 
 @settings
@@ -40,15 +50,29 @@ class RaceOptions:
         metric: The evaluation whose last value is a run's result. By default a loss, if there
             is one.
         length: The value of ``{length}`` for ``ddp``. A method that ends worse gets larger ones.
+        within: The share of DDP's result by which a method may end worse, and a fifth of the share
+            of DDP's progress. By default it is 0.01, or the range of DDP's seeds if that is wider.
+        equal_speeds: The seconds of a batch, or "real", on a fleet without stragglers. A method is
+            advised only if it also ends well there.
     """
 
     metric: str | None = None
     length: PositiveInt | Positive | None = None
+    within: Fraction | None = None
+    equal_speeds: Positive | Literal["real"] | None = None
 
 
 def is_baseline(axes: Setting) -> bool:
     """Return whether a setting of a study is DDP without a hook."""
     return bool(axes.get("algorithm") == "ddp")
+
+
+def has_one_model(line: Line) -> bool:
+    """Return whether a run has averaged fresh gradients of one model in every step, as DDP does."""
+    method = line.get("recorded", {}).get("algorithm", {})
+    if method.get("name") == "async-allreduce":
+        return not method.get("overlap")
+    return method.get("name") in ("ddp", "allreduce")
 
 
 def list_longer_lengths(length: float) -> list[float]:
@@ -71,16 +95,20 @@ class Entrant:
         seeds: The seeds that it runs on.
         lines: Its finished runs, by seed.
         ignores_length: Whether a greater length has given it no more steps.
+        on_equal_speeds: Its runs on the fleet without stragglers, once it has needed them.
     """
 
     axes: Setting
     seeds: list[int]
     lines: dict[int, Line] = field(default_factory=dict)
     ignores_length: bool = False
+    on_equal_speeds: Entrant | None = None
 
     @property
     def is_finished(self) -> bool:
         """Whether all its runs have ended."""
+        if self.on_equal_speeds is not None and not self.on_equal_speeds.is_finished:
+            return False
         return len(self.lines) == len(self.seeds)
 
     @property
@@ -112,6 +140,9 @@ class Race:
         sign: 1 if a lower value is better, and otherwise -1.
         is_finished: Whether no further run is needed.
         winner: The method to advise; None to keep DDP, or if there is no verdict.
+        safe_choice: The same among the methods that take DDP's own steps with one model.
+        overfits: Whether DDP ends clearly worse than its best evaluation. The result of every run
+            is then its best evaluation, and not its last.
     """
 
     def __init__(
@@ -125,17 +156,27 @@ class Race:
     ) -> None:
         self.length, self.seeds, self._tie = options.length, seeds, tie
         self.metric, self.sign = options.metric or "", 1
+        self.within, self._equal_speeds = options.within, options.equal_speeds
         self.read_line = read_line
         self.entrants = [
             Entrant(axes, seeds if is_baseline(axes) else seeds[:1]) for axes in methods
         ]
         self.winner: Entrant | None = None
-        self.is_finished = False
+        self.safe_choice: Entrant | None = None
+        self.is_finished = self.overfits = False
         for entrant in self.entrants:
             self._read_runs(entrant)
+        if not self.has_ddp_finished:
+            return
+        self._choose_metric()
+        self.overfits = self.has_result and self._does_ddp_overfit()
         if is_tuned and all(entrant.is_finished for entrant in self.entrants):
-            self._choose_metric()
-            self.is_finished = not self.has_result or self._find_winner()
+            self.is_finished = not self.has_result or self._find_winners()
+
+    @property
+    def has_ddp_finished(self) -> bool:
+        """Whether the baseline has been tuned, and has run on all seeds."""
+        return any(is_baseline(one.axes) and one.is_finished for one in self.entrants)
 
     @property
     def ddp(self) -> Entrant:
@@ -165,22 +206,71 @@ class Race:
         first, *others = self.list_ddp_curves()
         return len(self.seeds) >= RANGE_SEEDS and any(curve != first for curve in others)
 
+    def find_result(self, entrant: Entrant, seeds: Sequence[int] | None = None) -> float:
+        """Return the mean result of a method's runs; NaN if one has failed or diverged."""
+        last = entrant.average(self.metric, seeds)
+        if math.isnan(last) or not self.overfits:
+            return last
+        return mean(self._find_best(entrant.lines[seed]) for seed in seeds or entrant.seeds)
+
+    def _find_best(self, line: Line) -> float:
+        """Return a run's best evaluation, but not that of the untrained model."""
+        curve = get_curve(line, self.metric)
+        points = zip(curve["step"], curve[self.metric], strict=True)
+        values = [value for step, value in points if step and value is not None]
+        best = min if self.sign > 0 else max
+        return float(best([*values, line["final"][self.metric]]))
+
+    def _does_ddp_overfit(self) -> bool:
+        best = mean(map(self._find_best, self.ddp.lines.values()))
+        return abs(self.ddp.average(self.metric) - best) > self._find_margin(best)
+
     def list_ddp_results(self) -> list[float]:
-        """Return the last values of ``ddp``, the best first."""
-        results = [self.ddp.average(self.metric, [seed]) for seed in self.seeds]
+        """Return the results of ``ddp``, the best first."""
+        results = [self.find_result(self.ddp, [seed]) for seed in self.seeds]
         return sorted(results, reverse=self.sign < 0)
+
+    def find_progress(self, result: float) -> float | None:
+        """Return the distance from DDP's first evaluation to its result; None if they are one."""
+        first = self.sign * mean(curve[0] for curve in self.list_ddp_curves())
+        return abs(first - result) or None
+
+    @property
+    def margin_share(self) -> float:
+        """The share of DDP's result by which a method may end worse."""
+        return WITHIN if self.within is None else self.within
+
+    def _find_margin(self, result: float, spread: float = 0.0) -> float:
+        """Return a distance that is small against both DDP's ``result`` and its progress."""
+        margin = max(self.margin_share * abs(result), spread)
+        if (progress := self.find_progress(result)) is None:
+            return margin
+        return min(margin, PROGRESS_FACTOR * self.margin_share * progress)
+
+    @property
+    def uses_range(self) -> bool:
+        """Whether the range of DDP's seeds may widen the margin."""
+        return self.within is None and self.has_range
 
     @property
     def limit(self) -> float:
         """The worst result that is as good as DDP's."""
-        if self.has_range:
-            return self.list_ddp_results()[-1]
-        result = self.ddp.average(self.metric)
-        return result + self.sign * MARGIN * abs(result)
+        result = self.find_result(self.ddp)
+        spread = abs(self.list_ddp_results()[-1] - result) if self.uses_range else 0.0
+        return result + self.sign * self._find_margin(result, spread)
+
+    def is_within_limit(self, entrant: Entrant) -> bool:
+        """Return whether the mean of a method's results is as good as DDP's."""
+        return self.sign * self.find_result(entrant) <= self.sign * self.limit
 
     def ends_well(self, entrant: Entrant) -> bool:
-        """Return whether the mean of a method's last values is as good as DDP's result."""
-        return self.sign * entrant.average(self.metric) <= self.sign * self.limit
+        """Return whether a method is within the limit, with equal speeds too if it has had them."""
+        return all(map(self.is_within_limit, filter(None, [entrant, entrant.on_equal_speeds])))
+
+    def takes_ddps_steps(self, entrant: Entrant) -> bool:
+        """Return whether a method takes as many steps as DDP, and takes them with one model."""
+        is_as_long = entrant.axes.get(LENGTH) == self.length or self.length is None
+        return is_as_long and any(map(has_one_model, entrant.lines.values()))
 
     def find_gain(self, entrant: Entrant) -> float:
         """Return how many times sooner a method ends than ``ddp`` does on the same seeds."""
@@ -190,7 +280,10 @@ class Race:
     @property
     def gain_to_beat(self) -> float:
         """The gain that a method must exceed to be first."""
-        return MIN_GAIN if self.winner is None else self._tie * self.find_gain(self.winner)
+        return self._find_gain_to_beat(self.winner)
+
+    def _find_gain_to_beat(self, leader: Entrant | None) -> float:
+        return MIN_GAIN if leader is None else self._tie * self.find_gain(leader)
 
     def _read_runs(self, entrant: Entrant) -> None:
         lines = {seed: self.read_line(entrant.axes, seed) for seed in entrant.seeds}
@@ -209,34 +302,50 @@ class Race:
         for entrant in self.entrants:
             self._read_runs(entrant)
 
-    def _find_winner(self) -> bool:
-        """Set the winner, and return True; or return False as soon as a run is missing."""
-        remaining = self.rivals
-        while True:  # each pass removes a method, or gives it more seeds or a greater length
-            hopes = {entrant: self._estimate_best_gain(entrant) for entrant in remaining}
-            remaining = [entrant for entrant in remaining if hopes[entrant] > self.gain_to_beat]
+    def _find_winners(self) -> bool:
+        """Set the winner and the safe choice, and return True; or return False if runs are missing.
+
+        The safe choice comes first, since no run is wasted on it if time runs out.
+        """
+        with suppress(_MissingRunsError):
+            one_model = [entrant for entrant in self.rivals if self.takes_ddps_steps(entrant)]
+            self.safe_choice = self._find_soonest(one_model, may_lengthen=False)
+            self.winner = self._find_soonest(self.rivals, may_lengthen=True)
+            return True
+        return False
+
+    def _find_soonest(self, remaining: list[Entrant], may_lengthen: bool) -> Entrant | None:
+        """Return the soonest of these methods that ends well, if it is clearly sooner than DDP."""
+        leader = None
+        while True:  # each pass removes a method, or gives it further runs
+            hopes = {one: self._estimate_best_gain(one, may_lengthen) for one in remaining}
+            remaining = [one for one in remaining if hopes[one] > self._find_gain_to_beat(leader)]
             if not remaining:
-                return True
+                return leader
             best = max(hopes[entrant] for entrant in remaining)
             entrant = next(one for one in remaining if self._tie * hopes[one] >= best)
             if entrant.seeds != self.seeds:
                 entrant.seeds = self.seeds
                 self._read_runs(entrant)
-            elif self.ends_well(entrant):
-                self.winner = entrant
-            else:
+            elif not self.ends_well(entrant):
                 self._lengthen(entrant)
+            elif self._equal_speeds is not None and entrant.on_equal_speeds is None:
+                fleet = {"fleet.speeds": self._equal_speeds, "fleet.stragglers": NO_STRAGGLERS}
+                entrant.on_equal_speeds = Entrant(entrant.axes | fleet, self.seeds)
+                self._read_runs(entrant.on_equal_speeds)
+            else:
+                leader = entrant
             if not entrant.is_finished:
-                self.winner = None
-                return False
+                raise _MissingRunsError
 
-    def _estimate_best_gain(self, entrant: Entrant) -> float:
+    def _estimate_best_gain(self, entrant: Entrant, may_lengthen: bool) -> float:
         """Return a method's gain if its next runs end well; 0 if it gets no further ones."""
-        if math.isnan(entrant.average(self.metric)):
+        runs = filter(None, [entrant, entrant.on_equal_speeds])
+        if any(math.isnan(one.average(self.metric)) for one in runs):
             return 0.0
         if entrant.seeds != self.seeds or self.ends_well(entrant):
             return self.find_gain(entrant)
-        if (longer := self.find_next_length(entrant)) is None:
+        if not may_lengthen or (longer := self.find_next_length(entrant)) is None:
             return 0.0
         return float(self.find_gain(entrant) * entrant.axes[LENGTH] / longer)
 
@@ -250,5 +359,6 @@ class Race:
     def _lengthen(self, entrant: Entrant) -> None:
         steps = entrant.average("step")
         entrant.axes = entrant.axes | {LENGTH: self.find_next_length(entrant)}
+        entrant.on_equal_speeds = None
         self._read_runs(entrant)
         entrant.ignores_length = entrant.is_finished and entrant.average("step") <= steps

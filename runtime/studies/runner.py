@@ -1,12 +1,14 @@
 """Run the cells of a study that its folder does not have yet."""
 
 import logging
+import math
 import re
 from collections import Counter
 from collections.abc import Callable, Generator
 from contextlib import closing
 from functools import partial
 from pathlib import Path
+from time import monotonic
 from typing import Any
 
 from offbeat.core.errors import ConfigError
@@ -58,6 +60,7 @@ def run_study(
     folders: bool = False,
     progress: Progress = lambda done, total, failed: None,
     on_run: Callable[[Cell, Line, int, int], None] = lambda cell, line, done, total: None,
+    deadline_s: float = math.inf,
 ) -> list[tuple[Cell, Line]]:
     """Run the missing cells of a study, including tuning trials, and store them in ``folder``.
 
@@ -70,9 +73,10 @@ def run_study(
         folders: Whether each cell keeps a run folder, with its trace and checkpoints.
         progress: Called after every cell.
         on_run: Receives each cell that has run, its line, and the cells done and to do in all.
+        deadline_s: A time of ``monotonic``. The first cell that ends after it is the last.
 
     Returns:
-        Each cell of the study's table with its line. Rejected tuning trials are not included.
+        Each finished cell of the study's table with its line, without rejected tuning trials.
 
     Raises:
         ConfigError: The engine is unknown, or the runs lack a metric that the study needs.
@@ -99,7 +103,7 @@ def run_study(
         if study.script is None:
             study.judge.check_recorded([cell.table for cell in missing])
         logged: set[str] = set()
-        while missing:
+        while missing and monotonic() < deadline_s:
             work = [_make_job(study, cell, folder, folders) for cell in missing]
             if any(EARLIER_RATES.match(line.get("version", "")) for line in done.values()):
                 work = [job._replace(has_earlier_rates=True) for job in work]
@@ -118,11 +122,14 @@ def run_study(
                     if study.script is not None:  # only a run shows what a script records
                         check_target(study, done, is_final=False)
                     progress(count, len(work), failed)
+                    if monotonic() >= deadline_s:
+                        break
             # Finished trials decide which cells come next.
             missing, wanted = _plan_fair_runs(study, done, file, new_keys)
             _save_study(study, folder)
+    wanted = [cell for cell in wanted if cell.key in done]
     if study.script is not None:
-        check_target(study, done, is_final=True)
+        check_target(study, done, is_final=not missing)
         if any("curve" in done[one.key] and "inputs" not in done[one.key] for one in wanted):
             log.warning(
                 "Some stored runs are of a release that did not record which files they read. If "

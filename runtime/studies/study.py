@@ -178,6 +178,7 @@ class Study:
         if race.SECTION in table:
             self.race_options = make_settings(race.RaceOptions, get_section(table, race.SECTION))
         self.race: race.Race | None = None  # that of the last plan
+        self._race_cells: dict[str, Cell] = {}  # all that it has asked for
         groups = self._check()
         self.has_race = self._check_race()
         if build:
@@ -578,6 +579,8 @@ class Study:
             cells = [self._make_cell(axes, seed) for seed in seeds]
             wanted += [replace(one, is_untuned=True) for one in cells] if is_arbitrary else cells
             missing |= {run.key: run for run in cells if run.key not in done}
+        if self.race is not None:  # its runs with equal speeds are no rows of the table
+            missing |= {key: one for key, one in self._race_cells.items() if key not in done}
         return list(missing.values()), wanted
 
     def _choose_runs(
@@ -587,8 +590,12 @@ class Study:
         if self.race_options is None or not self.has_race:
             return [(axes, self.seeds) for axes in methods]
 
+        self._race_cells = {}
+
         def read_line(axes: Setting, seed: int) -> Line | None:
-            return done.get(self._make_cell(axes, seed).key)
+            run = self._make_cell(axes, seed)
+            self._race_cells[run.key] = run
+            return done.get(run.key)
 
         tie = race.UNCHANGED_TIE if self.script is not None and self.script.is_unchanged else 1.0
         self.race = race.Race(self.race_options, methods, self.seeds, read_line, is_tuned, tie)

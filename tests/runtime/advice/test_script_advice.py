@@ -11,6 +11,7 @@ import pytest
 from browser import browse, needs_chromium
 from typer.testing import CliRunner
 
+from offbeat.runtime.advice.cluster import has_unequal_workers
 from offbeat.runtime.advice.script_study import complete_fleet_text, make_request
 from offbeat.runtime.cli.commands import app
 from offbeat.runtime.emulation.fleets import parse_fleet
@@ -31,14 +32,16 @@ class Cluster:
     """Stands in for the launches of a script, and runs the command.
 
     Attributes:
-        methods: For a method's name or hook, its seconds and its last value; or a function of the
+        methods: For a method's name or hook, its seconds and its values; or a function of the
             script's options that returns them. A text in their place is an error.
+        with_equal_speeds: The same, if it differs on a fleet without stragglers.
         unchanged: The fields that the summary of an unchanged script adds.
         runs: The method and the script's options of each launch.
     """
 
     def __init__(self):
         self.methods, self.runs, self.recorded = {}, [], {}
+        self.with_equal_speeds = {}
         self.metric, self.first_value, self.communicating_s = "val_loss", 9.0, 50
         self.evaluated_share, self.interrupt_at = 1, math.inf
         self.unchanged = {"resize_obstacle": "", "needs_ddp": "", "collectives": []}
@@ -54,13 +57,16 @@ class Cluster:
         options = {key[2:]: one for key, one in zip(words[::2], words[1::2], strict=True)}
         name = launch["algorithm"].partition("(")[0]
         hook = launch["algorithm"].partition("hook=")[2].strip(")").partition(",")[0]
-        self.runs.append((hook or name, options))
-        result = self.methods.get(hook or name, SLOW)
+        key = "rotated2" if "rotated2" in launch["algorithm"] else hook or name
+        self.runs.append((key, options))
+        result = self.methods.get(key, SLOW)
+        if not has_unequal_workers(parse_fleet(job.table["fleet"])):
+            result = self.with_equal_speeds.get(key, result)
         result = result(**options) if callable(result) else result
         line = start_line(job.cell, job.table) | {"wall_s": 1, "inputs": {}}
         if isinstance(result, str):
             return line | {"error": result}
-        seconds, value = result
+        seconds, *earlier, value = result
         steps = round(120 * float(options.get("epochs", 1)))
         worker = {"batches": steps, "computing_s": 50, "communicating_s": self.communicating_s}
         summary = {"workers": [worker] * 2, "gradients": 2 * steps, "step": steps, "bytes": 1e6}
@@ -75,12 +81,17 @@ class Cluster:
             "training_loop": {"local_steps": int(launch.get("local_steps", 1))},
         }
         costs = {"step": [0, steps], "time_s": [0, seconds]}
-        evaluations = costs | {self.metric: [self.first_value, value]}
+        middle = [steps // 2] * len(earlier)
+        evaluations = {
+            "step": [0, *middle, round(steps * self.evaluated_share)],
+            "time_s": [0, *[seconds / 2] * len(earlier), seconds],
+            self.metric: [self.first_value, *earlier, value],
+        }
         return line | {
             "recorded": recorded | self.recorded,
             "final": {"step": steps, "time_s": seconds, self.metric: value},
             "curve": costs,
-            "evaluations": evaluations | {"step": [0, round(steps * self.evaluated_share)]},
+            "evaluations": evaluations,
             "better": find_directions([self.metric]),
             **{"reason": "finished", "histogram": [1], "topology": None, "splits": {}},
         }
@@ -131,10 +142,14 @@ def test_the_soonest_method_that_ends_as_well_is_advised_in_the_terminal_and_the
     verdict = cluster.read_verdict()
     assert verdict[0] == (
         "Use async DiLoCo: it ends as well as ddp, 4.00 times sooner. Its val_loss is 1.01 after "
-        "25 s, and ddp's 1 after 100 s."
+        "25 s, and ddp's 1 after 100 s: 1.0% worse."
     )
-    assert verdict[3].endswith('"async-diloco(compressor=int4)", local_steps=4, max_grad_norm=0.5)')
-    assert verdict[4] == "async DiLoCo runs without the script's fragments=2."
+    assert verdict[2].endswith('"async-diloco(compressor=int4)", local_steps=4, max_grad_norm=0.5)')
+    assert verdict[3] == "async DiLoCo runs without the script's fragments=2."
+    assert verdict[4].endswith(
+        "one model is all-reduce: 2.00 times sooner than ddp, and 10.0% better."
+    )
+    assert '"allreduce(compressor=int4)"' in verdict[5]
     assert list(cluster.read_table()["AsGrad"].values()) == [
         *("AsGrad", "ends worse", "10", "10.00", "1.03", "3.0% worse", "asgrad(compressor=int4)")
     ]
@@ -149,7 +164,7 @@ def test_the_soonest_method_that_ends_as_well_is_advised_in_the_terminal_and_the
     assert (gains["async DiLoCo"], gains["AsGrad"], gains["bf16 hook"]) == ("4", "", "0.5")
 
     assert verdict[0] in cluster.invoke("study", str(FOLDER / "methods.toml"))
-    assert len(cluster.runs) == 9
+    assert len(cluster.runs) == 10
     at_target = collect_data([FOLDER], target=Target(metric="val_loss", level=5))
     assert at_target["answer"].startswith("AsGrad reaches val_loss 5 first")
     assert at_target["methods"] is None
@@ -170,14 +185,17 @@ def test_ddp_is_kept_unless_a_method_is_a_tenth_sooner(seconds, first_word, clus
 @pytest.mark.parametrize(
     ("metric", "first", "ddp", "good", "bad"),
     [
-        ("accuracy", 0.1, 0.9, 0.883, 0.881),
-        ("val_loss", 0.0, -2.0, -1.97, -1.95),
-        ("reward", -90.0, -10.0, -10.1, -10.3),
+        ("accuracy", 0.1, 0.9, 0.892, 0.890),
+        ("val_loss", 0.0, -2.0, -1.99, -1.97),
+        ("reward", -90.0, -10.0, -10.09, -10.11),
         ("val_loss", 1.0, 0.0, 0.0, 1e-9),
-        ("val_loss", 1.0, 1e-8, 1.01e-8, 1.03e-8),
+        ("val_loss", 1.0, 1e-8, 1.009e-8, 1.011e-8),
+        ("val_loss", 3.12, 3.0, 3.005, 3.007),  # a fine-tuning
     ],
 )
-def test_the_margin_is_two_percent_on_the_worse_side(metric, first, ddp, good, bad, cluster):
+def test_the_margin_is_small_against_ddps_result_and_its_progress(
+    metric, first, ddp, good, bad, cluster
+):
     cluster.metric, cluster.first_value = metric, first
     cluster.methods = {"ddp": (100, ddp), "allreduce": (50, good), "asgrad": (10, bad)}
     output = cluster.advise()
@@ -199,9 +217,78 @@ def test_with_seeds_the_mean_must_be_in_ddps_range_and_only_contenders_get_all(c
     assert "range of ddp, 0.8 to 1.2," in output
     outcomes = [row["outcome"] for row in cluster.read_table().values()]
     assert outcomes[:3] == ["advised", "ends worse", "baseline"]
-    assert Counter(outcomes[3:]) == {"not first": 4, "diverged": 1, "failed": 1}
+    assert Counter(outcomes[3:]) == {"not first": 5, "diverged": 1, "failed": 1}
     assert "async DiLoCo has failed on seed 2: MemoryError" in output
-    assert len(cluster.runs) == 5 * 3 + 4
+    assert len(cluster.runs) == 5 * 3 + 5
+
+
+@pytest.mark.parametrize(
+    ("words", "advised"),
+    [((), "all-reduce"), (("--within", "0.1%"), "MoTEF"), (("--within", "0.05"), "AsGrad")],
+)
+def test_within_replaces_the_margin_and_the_range(words, advised, cluster):
+    cluster.methods = {"ddp": by_seed(100, 1.0, 1.02, 0.98), "asgrad": (10, 1.04)}
+    cluster.methods |= {"allreduce": (20, 1.015), "motef-pairs": (30, 1.0)}
+    assert f"Use {advised}: " in cluster.advise(*words, *SEEDED)
+
+
+def test_a_wide_range_does_not_excuse_half_of_ddps_progress(cluster):
+    cluster.first_value = 3.1
+    cluster.methods = {"ddp": by_seed(100, 3.0, 3.06, 2.94), "asgrad": (10, 3.05)}
+    assert "Keep DDP" in cluster.advise(*SEEDED)
+
+
+def test_if_ddp_overfits_the_best_evaluations_are_compared(cluster):
+    cluster.methods = {"ddp": (100, 1.0, 2.0), "asgrad": (10, 1.6, 1.5)}
+    cluster.methods["allreduce"] = 50, 1.005, 2.1
+    assert "ddp overfits" in cluster.advise()
+    assert cluster.read_verdict()[0].endswith(
+        "1.005 after 50 s, and ddp's 1 after 100 s: 0.5% worse."
+    )
+    assert cluster.read_table()["AsGrad"]["from ddp"] == "50.0% worse"
+
+
+@pytest.mark.parametrize("fleet", ["2 1s stragglers=1x4", "2 [1, 3]", "fleet.toml"])
+def test_a_method_must_also_end_well_with_equal_speeds(fleet, cluster):
+    Path("fleet.toml").write_text("[fleet]\nworkers = 2\nspeeds = 1\nstragglers = '1x4'\n")
+    cluster.methods = {"ddp": (100, 1.0), "asgrad": (10, 1.0), "motef-pairs": (20, 1.0)}
+    cluster.methods["async-diloco"] = 15, 1.0
+    cluster.with_equal_speeds = {"asgrad": (10, 1.13), "async-diloco": "MemoryError"}
+    output = cluster.advise(fleet=fleet)
+    assert "Use MoTEF: " in output
+    assert "AsGrad is not advised, since it ends 13.0% worse with equal speeds." in output
+    assert "since it fails (MemoryError)" in output
+    assert cluster.read_table()["AsGrad"]["outcome"] == "worse with equal speeds"
+
+
+def test_a_longer_run_may_make_up_for_equal_speeds(cluster):
+    cluster.methods = {"ddp": (100, 1.0), "asgrad": lambda epochs: (int(epochs), 1.0)}
+    cluster.with_equal_speeds = {"asgrad": lambda epochs: (1, 1.0 if int(epochs) >= 6 else 2.0)}
+    words = "--length", "4", "--", "--epochs", "{length}"
+    assert "Use AsGrad with length=6" in cluster.advise(*words, fleet="2 1s stragglers=1x4")
+
+
+def test_two_bits_race_beside_int4_on_slow_links(cluster):
+    cluster.methods = {"ddp": (100, 1.0), "allreduce": (50, 1.0), "rotated2": (40, 1.0)}
+    output = cluster.advise()
+    assert '"allreduce(compressor=rotated2)"' in cluster.read_verdict()[2]
+    assert "It is also the soonest method that takes DDP's own steps" in output
+    assert "allreduce(compressor=int4)" in output
+
+
+def test_a_race_estimates_its_duration_and_stops_after_its_minutes(cluster, monkeypatch):
+    for module in ("studies.runner", "report.studied", "cli.advise_script"):  # a minute for a run
+        monkeypatch.setattr(f"offbeat.runtime.{module}.monotonic", lambda: 60 * len(cluster.runs))
+    cluster.methods = {"ddp": (100, 1.0), "allreduce": (50, 1.0), "asgrad": (10, 1.0)}
+    output = cluster.advise("--minutes", "2.5")
+    assert "A run takes 1 s. Expect 9 more" in output
+    assert "So far, allreduce(compressor=int4) leads: 2.00 times sooner" in output
+    assert "Use " not in output
+    assert len(cluster.runs) == 3
+    assert "Use AsGrad" in cluster.advise("--minutes", "60")
+    assert len(cluster.runs) == 10
+    words = "--minutes", "0", "--out", "tuned", "--tune", "lr=1,2", *SEEDED, "--lr", "{lr}"
+    assert "no verdict yet" in cluster.advise(*words)
 
 
 def test_a_script_that_ignores_its_seed_has_no_range(cluster):
@@ -300,7 +387,7 @@ def test_an_interrupted_command_has_no_verdict_and_repeats_no_run(finished, clus
     assert cluster.read_verdict()[0].startswith("There is no verdict yet")
     cluster.interrupt_at = math.inf
     assert "train.py --seed {seed} --lr 1 --epochs 3" in cluster.advise(*words)
-    assert len(set(map(str, cluster.runs))) == len(cluster.runs) == 9 * 2 + 2 + 2 + 3
+    assert len(set(map(str, cluster.runs))) == len(cluster.runs) == 10 * 2 + 2 + 2 + 3
 
 
 @pytest.mark.parametrize(
@@ -319,7 +406,7 @@ def test_there_is_no_advice_if_ddp_diverges(values, reason, cluster):
 
 
 def test_an_evaluation_that_says_little_is_questioned(cluster):
-    cluster.methods, cluster.first_value, cluster.evaluated_share = {"ddp": (100, 1.0)}, 1.01, 0.8
+    cluster.methods, cluster.first_value, cluster.evaluated_share = {"ddp": (100, 1.0)}, 0.99, 0.8
     output = cluster.advise()
     assert "is already as good as its result" in output
     assert "is at step 96 of 120" in output
@@ -356,6 +443,8 @@ def test_a_target_a_time_limit_or_another_axis_ranks_by_the_time_to_a_target(ove
         ("--tune lr=1,,2 -- {lr}", "a name and its candidates"),
         ("--tune lr=1 --tune lr=2 -- {lr}", "given twice"),
         ("--tune seed=1,2 -- {seed}", "another name"),
+        ("--within 1", "such as 0.5%"),
+        ("--within nan", "such as 0.5%"),
         ("--device tpu", "must be one of"),
     ],
 )
@@ -398,15 +487,15 @@ def test_an_unchanged_script_gets_its_whole_launch_line(cluster):
     output = cluster.advise_unchanged(*words, "--epochs", "{length}", "--save", "{out}/a b")
     verdict = cluster.read_verdict()
     assert verdict[0].startswith("Use MoTEF with length=5: it ends as well as ddp, 4.00 times")
-    assert verdict[2].startswith("For MoTEF, the result is that of rank 0's own model")
-    assert shlex.split(verdict[-1]) == [
+    assert verdict[-1].startswith("For MoTEF, the result is that of rank 0's own model")
+    assert shlex.split(verdict[2]) == [
         *("offbeat", "launch", "--fleet"),
         "2 1s stragglers=1x4 evaluations=free rates={} device=cpu",
         *("--ddp", "train.py", "--algorithm", "motef-pairs", "--balance", "batch-size"),
         *("--metric", "val loss", "--metric", "train loss"),
         *("--", "--seed", "0", "--epochs", "5", "--save", "runs/advised/a b"),
     ]
-    assert verdict[-1] in output
+    assert verdict[2] in output
     assert "async-allreduce" not in dict(cluster.runs)
     assert "async-allreduce is left out" in output
     assert "20% of the time in the script's own collectives" in output
@@ -427,7 +516,7 @@ def test_only_what_can_run_an_unchanged_script_races(cluster):
     cluster.unchanged["resize_obstacle"] = "it has no DataLoader"
     output = cluster.advise_unchanged()
     assert "It has no DataLoader. After a port" in output
-    assert "--balance" not in cluster.read_verdict()[-1]
+    assert "--balance" not in cluster.read_verdict()[2]
 
     cluster.runs.clear()
     cluster.unchanged["needs_ddp"] = "it uses FSDP"

@@ -137,7 +137,7 @@ def test_the_advised_line_repeats_the_advised_run():
     code, output = run_command("advise", fleet, "--ddp", "package.train", "--metric", "val loss")
     assert code == 0, output
     assert "failed" not in output
-    (line,) = (line for line in output.splitlines() if line.startswith("  offbeat launch "))
+    line = next(line for line in output.splitlines() if line.startswith("  offbeat launch "))
     assert "--balance batch-size" in line
     table = collect_data([Path("runs/package.train-advice")])["methods"]
     code, output = run_command(*shlex.split(line)[1:], "--out", "again")
