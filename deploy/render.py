@@ -570,7 +570,9 @@ def write(files: Mapping[str, str | Path], folder: Path, *, overwrite: bool = Fa
             if isinstance(source, str):
                 path.write_text(source, encoding="utf-8")
             else:
-                shutil.copyfile(source, path)
-            path.chmod(0o755 if name.endswith(".sh") else 0o644)
+                shutil.copy2(source, path)
+            # A service or a container reads them as another user.
+            is_program = name.endswith(".sh") or path.stat().st_mode & 0o100
+            path.chmod(0o755 if is_program else 0o644)
     except OSError as error:
         raise StorageError(f"{folder}: cannot be written ({error.strerror})") from None

@@ -2,6 +2,7 @@
 
 import ast
 import hashlib
+import os
 import shutil
 import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -14,10 +15,11 @@ from typing import Any
 
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import Reads
-from offbeat.deploy.script_files import ScriptFiles, name_entries
 from offbeat.runtime.experiment import code_files, files
 from offbeat.runtime.experiment.components import make_part
 from offbeat.runtime.experiment.experiment import Experiment
+from offbeat.runtime.launch.project.files import list_project_files
+from offbeat.runtime.launch.project.script_files import name_entries
 from offbeat.topologies.saved import PICKLE_SUFFIX, SAVED
 from offbeat.workers.data import datasets, hub, plays
 from offbeat.workers.tasks import TASKS
@@ -28,7 +30,6 @@ __all__: list[str] = []
 
 SHIPPED = "files"  # the folder for the files that the experiment reads
 DIGEST_LENGTH = 12  # characters in the name of a folder
-SKIPPED_FOLDERS = {"__pycache__", ".git"}
 PROVIDED = {"offbeat", "torch", "ray"}  # packages that the Dockerfile installs by itself
 
 
@@ -47,24 +48,33 @@ class Shipment:
         code: The local Python files that were added, without the modules that they import.
 
     Raises:
-        ConfigError: One of ``include`` is missing, or holds a secret key.
+        ConfigError: One of ``include`` is missing, or is a secret key.
     """
 
     def __init__(self, place: str, include: Sequence[Path] = ()) -> None:
         self._place = place
-        self.included = [file for path in include for file in _list_included(path)]
+        paths = (path.expanduser() for path in include)
+        self._include = [str(path.parent.resolve() / path.name) for path in paths]
+        found = list_project_files(include=self._include)
+        self.included = sorted(filter(found.listing.get, found.listing))
         self.sources: dict[str, Path] = {}
         self.code: list[Path] = []
         self._configuration: list[Path] = []
-        self._notes: list[str] = []
+        self._notes = found.list_notes()
 
     def find_configuration(self, script: Path, arguments: Sequence[str]) -> None:
         """Have ``add`` ship a script's configuration files, and the modules that they name."""
         script = script.parent.resolve() / script.name
-        found = ScriptFiles(script, script.parent, arguments, with_data=False)
-        paths = found.paths - {*imported(script), *self.included}
+        found = list_project_files(
+            script, arguments, workdirs=[script.parent], include=self._include, with_data=False
+        )
+        paths = found.listing.keys() - {*imported(script), *self.included}
         self._configuration = sorted(filter(Path.is_file, paths))
-        self._notes = found.list_notes(besides=self.included)
+        self._notes = found.list_notes() + [
+            f"{os.path.relpath(path, script.parent)} is not copied, because it is outside "
+            f"{script.parent}. If the script reads it, use an absolute path that every machine has."
+            for path in found.outside[script.parent]
+        ]
         if self._configuration:
             names = name_entries(self._configuration, script.parent)
             self._notes.append(f"shipped beside the script: {names}")
@@ -267,17 +277,3 @@ def _walk_modules(paths: Iterable[Path]) -> Iterator[ast.AST]:
                 yield from ast.walk(ast.parse(path.read_bytes(), path))
             except (SyntaxError, ValueError) as error:
                 raise ConfigError(f"{path} is not valid Python: {error}") from None
-
-
-def _list_included(given: Path) -> list[Path]:
-    """Return the file ``given``, or all files below that folder."""
-    path = given.expanduser()
-    path = path.resolve() if path.name in ("", "..") else path.parent.resolve() / path.name
-    if not path.exists():
-        raise ConfigError(f"--include: there is no file or folder {given}")
-    below = [one for one in path.rglob("*") if not SKIPPED_FOLDERS & {*one.relative_to(path).parts}]
-    found = sorted(file for file in (path, *below) if file.is_file())
-    for file in found:
-        if file.suffix == ".key_secret":
-            raise ConfigError(f"--include: {file} is a secret key. Include only the data.")
-    return found

@@ -43,7 +43,6 @@ from offbeat.deploy.remote.launcher import (
 from offbeat.deploy.remote.placement import NodeShare, list_logins, propose_host_files, share_hosts
 from offbeat.deploy.remote.probing import HostFacts, make_host_error, probe_hosts
 from offbeat.deploy.remote.project import Project
-from offbeat.deploy.remote.project_files import MAX_NAMED
 from offbeat.deploy.remote.request import HostsRequest
 from offbeat.deploy.remote.unchanged import UnchangedFollower
 from offbeat.deploy.remote.variables import (
@@ -58,8 +57,9 @@ from offbeat.runtime.allreduce.quorum.rounds import count_majority
 from offbeat.runtime.formats.versions import HOSTS_LAUNCH_FORMAT, read_format
 from offbeat.runtime.launch.fleet.grace import GRACE_S
 from offbeat.runtime.launch.fleet.records import METRICS
-from offbeat.runtime.launch.fleet.shipping import make_keys, unpack_files
+from offbeat.runtime.launch.fleet.shipping import PackedFile, make_keys, unpack_files
 from offbeat.runtime.launch.machine_settings import check_machines
+from offbeat.runtime.launch.project.files import MAX_NAMED
 from offbeat.runtime.network.hosts import Hosts
 from offbeat.runtime.run.lock import RunLock
 from offbeat.runtime.run.loop_folder import FILES_OF_OTHER_RUNS
@@ -369,7 +369,9 @@ class HostsDriver:
         for node, keys in zip(shares, make_keys(list(shares)), strict=True):
             folders = [f"work-{shares[node].copy}/{place}" for place in places]
             wrapper = os.fsencode(write_wrapper(self._request.variables, folders))
-            unpack_files({**keys, WRAPPER: (wrapper, 0o600)}, self._recipe / "keys" / node)
+            unpack_files(
+                {**keys, WRAPPER: PackedFile(wrapper, 0o600)}, self._recipe / "keys" / node
+            )
 
     def _update_copy(self, shares: Mapping[str, NodeShare], node: str) -> list[Path]:
         """Send a node the files that it lacks, and return those that the run has written there."""

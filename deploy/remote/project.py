@@ -9,15 +9,11 @@ from pathlib import Path
 
 from offbeat.core.errors import ConfigError
 from offbeat.core.toml_files import load_toml
-from offbeat.deploy.remote.project_files import (
-    ProjectFiles,
-    count_bytes,
-    find_project_root,
-    is_home,
-)
 from offbeat.deploy.remote.request import HostsRequest
-from offbeat.deploy.script_files import ScriptFiles, list_relative_paths, name_entries
 from offbeat.runtime.launch.method_options import list_method_files
+from offbeat.runtime.launch.project.files import count_bytes, list_project_files
+from offbeat.runtime.launch.project.ignore_rules import find_project_root, is_home
+from offbeat.runtime.launch.project.script_files import list_relative_paths, name_entries
 
 __all__: list[str] = []
 
@@ -43,32 +39,37 @@ class Project:
         self.notes: list[str] = []
         self.workdir = self._choose_workdir(was_beside_script)
         self.root = find_project_root(self.workdir)
-        files = ProjectFiles(Path.cwd(), request.exclude, request.out.resolve())
         folders = [self.root, self.workdir]
         if not request.module:  # which may be installed
             folders += [find_project_root(script.parent), script.parent]
-        try:
-            for folder in dict.fromkeys(folders):
-                if not is_home(folder):
-                    files.add_project(folder)
-            outside = self._add_named_files(files)
-            for pattern in request.include:
-                files.include(pattern)
-        except OSError as error:
-            raise ConfigError(
-                f"{error.filename} would be copied with the script, but cannot be read "
-                f"({error.strerror}). Make it readable, or pass --exclude."
-            ) from None
+        methods = list(map(Path.resolve, list_method_files(request.forwarded)))
+        files = list_project_files(
+            script,
+            [*request.arguments, f"{request.module}.__main__"],
+            workdirs=[request.root, self.workdir],
+            folders=[folder for folder in folders if not is_home(folder)],
+            methods=methods,
+            include=request.include,
+            exclude=request.exclude,
+            out=request.out,
+        )
         self.listing = files.listing
         self.listing.setdefault(self.workdir, None)
-        if not request.module and script not in self.listing:
-            raise ConfigError(f"--exclude: it leaves out the script {script}. Use another pattern.")
+        for path in methods if request.module else [script, *methods]:
+            if path not in self.listing:
+                kind = "script" if path == script else "method"
+                raise ConfigError(
+                    f"--exclude: it leaves out the {kind} {path}. Use another pattern."
+                )
         if is_home(self.workdir):
             self.notes.append(
                 f"{self.workdir} is not a project, so only the files that the script names are "
                 "copied from it. To copy a whole project, run the command in its folder."
             )
-        self.notes += [*files.list_notes(), *self._describe_outside_paths(outside)]
+        self.notes += [
+            *files.list_notes(),
+            *self._describe_outside_paths(files.outside[self.workdir]),
+        ]
 
     def _choose_workdir(self, was_beside_script: bool) -> Path:
         """Return the working directory, or as in 0.9 the script's, if its files are only there."""
@@ -102,29 +103,10 @@ class Project:
             self.notes.append(f"the script works in {beside}, because {only_beside[0]} is there.")
         return beside
 
-    def _add_named_files(self, files: ProjectFiles) -> list[Path]:
-        """Add what the script imports or names, even if ignored, and return what is outside."""
-        request = self._request
-        words = [*request.arguments, f"{request.module}.__main__"]
-        outside = []
-        for folder in dict.fromkeys([request.root, self.workdir]):
-            found = ScriptFiles(self.script, folder, words, with_data=True)
-            # A project's own listing has all guessed files that are not ignored.
-            files.add_needed(found.paths if is_home(folder) else found.paths - found.guessed)
-            outside = found.list_outside_paths()  # only those from the working directory count
-        for path in map(Path.resolve, list_method_files(request.forwarded)):
-            found = ScriptFiles(path, path.parent, (), with_data=True)
-            files.add_needed(found.paths - found.guessed)
-            if path not in files.listing:
-                raise ConfigError(
-                    f"--exclude: it leaves out the method {path}. Use another pattern."
-                )
-        inner = self.root, self.script.parent
-        return [path for path in outside if not any(map(path.is_relative_to, inner))]
-
     def _describe_outside_paths(self, named: list[Path]) -> Iterator[str]:
+        inner = self.root, self.script.parent
         for path in named:
-            if path not in self.listing:
+            if path not in self.listing and not any(map(path.is_relative_to, inner)):
                 name = os.path.relpath(path)
                 yield (
                     f"{name} is not copied, because it is outside {self.root}. If the script reads "

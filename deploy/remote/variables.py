@@ -7,9 +7,9 @@ from collections.abc import Collection, Mapping, Sequence
 
 from offbeat.core.errors import ConfigError
 from offbeat.deploy.logins import Login
-from offbeat.deploy.remote.project_files import Listing
-from offbeat.deploy.script_files import MAX_CONFIG_BYTES
-from offbeat.runtime.launch.fleet.shipping import CONFIG_SUFFIXES
+from offbeat.runtime.launch.project.files import Listing
+from offbeat.runtime.launch.project.names import CONFIG_SUFFIXES
+from offbeat.runtime.launch.project.script_files import MAX_CONFIG_BYTES
 
 __all__: list[str] = []
 

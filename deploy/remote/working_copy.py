@@ -17,7 +17,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import IO, NamedTuple
 
-from offbeat.deploy.remote.project_files import Listing
+from offbeat.runtime.launch.project.files import Listing
 
 __all__: list[str] = []
 
@@ -83,6 +83,14 @@ def _identify(status: os.stat_result) -> list[int]:
     return [status.st_size, status.st_mtime_ns, status.st_ctime_ns, status.st_mode]
 
 
+def _describe_member(place: str, status: os.stat_result) -> tarfile.TarInfo:
+    member = tarfile.TarInfo(f"work/{place}")
+    member.mode = status.st_mode & 0o777
+    seconds, nanoseconds = divmod(status.st_mtime_ns, 10**9)
+    member.pax_headers = {"mtime": f"{seconds}.{nanoseconds:09d}"}
+    return member
+
+
 class CopyUpdate:
     """The changes that give a node the ``listing`` of this machine.
 
@@ -121,8 +129,9 @@ class CopyUpdate:
                 if place in self._statuses:
                     self._add_file(archive, place, path)
                 else:
-                    member = tarfile.TarInfo(f"work/{place}")
-                    member.type, member.mode = tarfile.DIRTYPE, 0o755
+                    member = _describe_member(place, path.stat())
+                    member.type = tarfile.DIRTYPE
+                    member.mode |= stat.S_IRWXU  # a later update writes into it
                     archive.addfile(member)
             for name, data in self._write_lists().items():
                 member = tarfile.TarInfo(name)
@@ -132,10 +141,8 @@ class CopyUpdate:
     def _add_file(self, archive: tarfile.TarFile, place: str, path: Path) -> None:
         with path.open("rb") as file:
             status = self._statuses[place] = os.fstat(file.fileno())  # it may have changed since
-            member = tarfile.TarInfo(f"work/{place}")
-            member.size, member.mode = status.st_size, stat.S_IMODE(status.st_mode) & 0o777
-            seconds, nanoseconds = divmod(status.st_mtime_ns, 10**9)
-            member.pax_headers = {"mtime": f"{seconds}.{nanoseconds:09d}"}
+            member = _describe_member(place, status)
+            member.size = status.st_size
             archive.addfile(member, file)
 
     def _write_lists(self) -> Mapping[str, bytes]:

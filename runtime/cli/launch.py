@@ -180,11 +180,13 @@ def launch(
     ] = "",
     include: Annotated[
         list[str] | None,
-        _for_host_file("With --hosts, also copy this path or pattern. It may be repeated."),
+        _for_host_file(
+            "With --hosts or on Ray, also copy this path or pattern. It may be repeated."
+        ),
     ] = None,
     exclude: Annotated[
         list[str] | None,
-        _for_host_file("With --hosts, do not copy what matches this line of a .gitignore."),
+        _for_host_file("With --hosts or on Ray, do not copy what matches this .gitignore line."),
     ] = None,
     env: Annotated[
         list[str] | None,
@@ -275,7 +277,8 @@ def launch(
             is_unchanged=ddp is not None,
         )
         raise typer.Exit(list_project(request) if dry_run else run_on_hosts(request))
-    copying = {"include": include, "exclude": exclude, "env": env, "dry-run": dry_run}
+    copying = {"env": env, "dry-run": dry_run}
+    copying |= {} if engine else {"include": include, "exclude": exclude}
     for option in filter(copying.get, copying):
         raise ConfigError(
             f"--{option} is for --hosts gpu1,gpu2, which copies the project to those machines. "
@@ -305,6 +308,8 @@ def launch(
             grace_s=grace_s,
             seed=seed,
             module=module,
+            include=include or (),
+            exclude=exclude or (),
         )
         raise typer.Exit(run_fleet(plan))
     if pace is not None:

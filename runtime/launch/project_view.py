@@ -2,8 +2,8 @@
 
 The view is a folder that stands for "/", so /home/me/project is VIEW/home/me/project. Relative
 paths and those from ``__file__`` therefore lead to the usual contents, also through "..". The
-project's code and small files are copies. Everything else is a symbolic link, which
-``make_private`` replaces before the script writes through it.
+project's code and small files are copies, unless they look like secrets. Everything else is a
+symbolic link, which ``make_private`` replaces before the script writes through it.
 """
 
 import logging
@@ -16,6 +16,7 @@ from itertools import islice
 from pathlib import Path
 
 from offbeat.core import system
+from offbeat.runtime.launch.project.names import is_secret
 
 log = logging.getLogger("offbeat")
 
@@ -106,7 +107,7 @@ class ProjectView:
         real = Path(os.path.realpath(source))
         if real != source and self._is_in_project(real):
             target.symlink_to(self.locate(real))
-        elif not os.access(real, os.R_OK):
+        elif not os.access(real, os.R_OK) or is_secret(source):
             target.symlink_to(real)
         elif real.is_file() and self._reserve_copy(real):
             shutil.copy2(real, target)

@@ -17,13 +17,14 @@ from offbeat.runtime.engines.ray.start import load, start
 from offbeat.runtime.launch.fleet import shipping
 from offbeat.runtime.launch.fleet.memory import SCRIPT_BYTES
 from offbeat.runtime.launch.fleet.plan import FILES
+from offbeat.runtime.launch.method_options import list_method_files
 from offbeat.runtime.launch.script_log import read_version
 from offbeat.runtime.studies import pool
 from offbeat.runtime.studies.cell import CellJob
 from offbeat.runtime.studies.graphs import GRAPHS
 from offbeat.runtime.studies.lines import Line, decode_line, encode_line, start_line
 from offbeat.runtime.studies.script_cell import clear_run_folder, run_script_cells
-from offbeat.runtime.studies.script_command import find_script_file
+from offbeat.runtime.studies.script_command import LAUNCH, find_script_file
 from offbeat.runtime.studies.script_inputs import locate_file
 
 MAX_RETRIES = 3  # of a run whose node or process is lost, as for lack of memory
@@ -54,9 +55,13 @@ def run_script_cells_on_ray(
     is_module = not Path(work[0].table["script"]).expanduser().is_file()
     root = Path.cwd() if is_module or script.is_relative_to(Path.cwd()) else script.parent
     study_folder = Path(str(work[0].folder)).parent.parent
-    files = {f"code/{name}": one for name, one in shipping.pack_script_folder(script, root).items()}
+    words = {word for job in work for word in (job.table["script"], *job.table["arguments"])}
+    words = {word.replace(f"{root}/", "") for word in words}
+    methods = {path for job in work for path in list_method_files(job.table.get(LAUNCH, {}))}
+    code = shipping.pack_script_folder(script, root, sorted(words), sorted(methods))
+    files = {f"code/{name}": one for name, one in code.items()}
     for path in (study_folder / GRAPHS).glob("*"):
-        files[f"{GRAPHS}/{path.name}"] = path.read_bytes(), path.stat().st_mode
+        files[f"{GRAPHS}/{path.name}"] = shipping.pack_file(path)
     moves = {f"{(study_folder / GRAPHS).resolve()}/": f"../{GRAPHS}/", f"{root}/": ""}
     if root != Path.cwd():
         moves[work[0].table["script"]] = script.name
@@ -110,7 +115,7 @@ def _run_in_copy(files: shipping.Files, limit_s: float, job: CellJob) -> Reply:
         packed, large, room = {}, {}, shipping.MAX_SHIPPED_BYTES
         for name, path in sorted(paths.items(), key=lambda item: item[1].stat().st_size):
             if (room := room - path.stat().st_size) >= 0:
-                packed[name] = path.read_bytes(), path.stat().st_mode
+                packed[name] = shipping.pack_file(path)
             else:
                 with path.open("rb") as file:
                     parts = iter(partial(file.read, PART_BYTES), b"")
@@ -130,7 +135,7 @@ def _store_reply(reply: Reply, job: CellJob) -> Line:
     shipping.unpack_files(files, folder)
     ray = load()
     for name, (mode, parts) in large.items():
-        shipping.unpack_files({name: (b"", mode | stat.S_IWUSR)}, folder)
+        shipping.unpack_files({name: shipping.PackedFile(b"", mode | stat.S_IWUSR)}, folder)
         try:
             with (folder / name).open("ab") as file:
                 file.writelines(map(ray.get, parts))

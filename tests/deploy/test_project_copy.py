@@ -9,11 +9,11 @@ import pytest
 
 from offbeat import ConfigError
 from offbeat.deploy import logins
-from offbeat.deploy.remote import project_files
 from offbeat.deploy.remote.project import Project
 from offbeat.deploy.remote.request import HostsRequest
 from offbeat.deploy.remote.variables import describe_uneven_variables, parse_variables
 from offbeat.deploy.remote.working_copy import CopyLayout, CopyUpdate, HostListing, Stamp
+from offbeat.runtime.launch.project import files as project_files
 
 
 @pytest.fixture(autouse=True)
@@ -81,10 +81,10 @@ def test_secrets_environments_and_runs_stay_here_unless_they_are_included():
     write(["train.py", "tokens.txt", *private, *never])
     assert list_files(project := collect()) == ["tokens.txt", "train.py"]
     assert all(name.removesuffix("/aws") in str(project.notes) for name in private)
-    project = collect(include=[".env", "conf/*.yaml"], exclude=["*.txt"])
+    project = collect(include=[".env", "conf/secrets.yaml", "*rsa"], exclude=["*.txt"])
     assert list_files(project) == [".env", "conf/secrets.yaml", "train.py"]
     for options, text in [
-        ({"include": ["nothing"]}, "no file or folder matches nothing"),
+        ({"include": ["nothing"]}, "no file or folder nothing"),
         ({"include": ["a.key_secret"]}, "is a secret key"),
         ({"exclude": ["*.py"]}, "leaves out the script"),
     ]:

@@ -4,10 +4,10 @@ from pathlib import Path
 
 import pytest
 
-from offbeat.deploy import script_files
-from offbeat.deploy.script_files import ScriptFiles
 from offbeat.deploy.script_plan import plan_script
 from offbeat.deploy.scripts import Script
+from offbeat.runtime.launch.project import script_files
+from offbeat.runtime.launch.project.files import list_project_files
 
 HYDRA = '@hydra.main(config_path="settings", config_name="base")\ndef main(config): ...\n'
 NEEDED = {
@@ -39,7 +39,7 @@ def plan(*include):
 def test_a_recipe_has_hydras_configuration_and_the_modules_that_it_names(include):
     before = plan(*include)
     assert {name.split("/", 2)[2] for name in before.files} == set(NEEDED)
-    assert "credentials.json is not copied" in str(before.notes)
+    assert "suggest secrets: credentials.json" in str(before.notes)
     assert "working directory" not in str(before.notes)
     Path("settings/model/small.yaml").write_text("width: 2")
     assert plan(*include).script.path != before.script.path
@@ -57,7 +57,9 @@ def test_named_data_are_copied_up_to_a_limit(monkeypatch):
     monkeypatch.setattr(script_files, "MAX_DATA_BYTES", 100)
     Path("large.bin").write_bytes(bytes(101))
     root, arguments = Path.cwd(), ["--data=large.bin", "--save", "outputs/model.pt"]
-    found = ScriptFiles(root / "train.py", root, arguments, with_data=True)
-    assert set(filter(Path.is_file, found.paths)) == {root / name for name in [*NEEDED, "rows.csv"]}
-    assert root / "outputs" in found.paths
-    assert "large.bin is not copied, because it has more than" in str(found.list_notes())
+    found = list_project_files(root / "train.py", arguments, workdirs=[root])
+    assert set(filter(Path.is_file, found.listing)) == {
+        root / name for name in [*NEEDED, "rows.csv"]
+    }
+    assert root / "outputs" in found.listing
+    assert "2,000 files: large.bin" in str(found.list_notes())

@@ -195,7 +195,7 @@ def test_changed_data_are_shipped_in_a_new_folder_and_keys_are_not_shipped():
     assert len(list(out.glob("files/*/data.csv"))) == 2
     Path("w0.key_secret").touch()
     with pytest.raises(ConfigError, match="is a secret key"):
-        deploy("ssh", OWN_LOOPS["server"], *options, "--include", ".")
+        deploy("ssh", OWN_LOOPS["server"], *options, "--include", "w0.key_secret")
 
 
 @pytest.mark.parametrize("name", ["mnist", "femnist"])

@@ -65,7 +65,7 @@ set -e
 work=work-$node new=.update-$node
 rm -rf "$new"
 mkdir -p "$new/work"
-tar -xpf - --no-same-owner --warning=no-timestamp -C "$new"
+tar -xpf - --no-same-owner --delay-directory-restore --warning=no-timestamp -C "$new"
 [ -e "$new/sent" ]
 (cd "$work" && xargs -0r rm -f --) <"$new/removed"
 cp -al --remove-destination "$new/work/." "$work" 2>/dev/null ||

@@ -46,6 +46,8 @@ class FleetPlan:
         given_start_method: How the scripts' processes start, if the user has set it.
         seed: Selects the fleet's random draws, if the user has set it.
         module: The script's name, if it runs as under ``python -m``.
+        include: Further paths or patterns that the nodes of a Ray cluster get.
+        exclude: Patterns of paths that they do not get.
     """
 
     fleet: Fleet
@@ -62,6 +64,8 @@ class FleetPlan:
     seed: int | None = None
     grace_s: float | None = None
     module: str = ""
+    include: Sequence[str] = ()
+    exclude: Sequence[str] = ()
 
     def __post_init__(self) -> None:
         check_limit("--fleet", self.fleet.workers, MAX_HOSTS, "machines")

@@ -21,8 +21,9 @@ from offbeat.runtime.launch.fleet.actor import MachineActor
 from offbeat.runtime.launch.fleet.agent import Assignment, MachineUpdate, Site
 from offbeat.runtime.launch.fleet.machines import Lost, MachineEvent, Machines
 from offbeat.runtime.launch.fleet.plan import FleetPlan
-from offbeat.runtime.launch.fleet.shipping import make_keys, pack_script_folder
+from offbeat.runtime.launch.fleet.shipping import Files, make_keys, pack_script_folder
 from offbeat.runtime.launch.fleet.transfers import Transfers
+from offbeat.runtime.launch.method_options import list_method_files
 from offbeat.runtime.run.loop_folder import name_state_folder
 
 if TYPE_CHECKING:
@@ -70,7 +71,16 @@ class RayMachines(Machines):
         assert plan.engine is not None
         self._plan = plan
         self._script = plan.script.resolve()
-        code = {} if plan.is_local else pack_script_folder(self._script, plan.code_folder)
+        code: Files = {}
+        if not plan.is_local:
+            code = pack_script_folder(
+                self._script,
+                plan.code_folder,
+                [*plan.arguments, f"{plan.module}.__main__"],
+                list_method_files(plan.options),
+                plan.include,
+                plan.exclude,
+            )
         self._keys = [] if plan.is_local else make_keys(plan.names)
         self._states = [ActorState() for _ in plan.names]
         self._sites = [0] * len(plan.names)  # how many each machine has had

@@ -220,7 +220,9 @@ def test_shipping_keeps_empty_folders_and_obeys_rayignore(tmp_path):
         (script.parent / name).touch()
     (script.parent / ".rayignore").write_text("# large\ndata/\nlogs/*\n*.pt\n!b.pt\n")
     (script.parent / "sub" / ".rayignore").write_text("/own\n")
-    shipping.unpack_files(shipping.pack_script_folder(script), copy := tmp_path / "copy")
+    shipping.unpack_files(
+        shipping.pack_script_folder(script, script.parent), copy := tmp_path / "copy"
+    )
     found = sorted(str(path.relative_to(copy)) for path in copy.rglob("*"))
     assert found == ["logs", "out", "sizes.py", "sub", "sub/b.pt", "train.py"]
 
@@ -344,7 +346,8 @@ def test_only_code_and_data_are_shipped(tmp_path, monkeypatch):
     for name in "id_rsa", "credentials.json", "data/server.pem", "prod.env", "hf_token.txt":
         (script.parent / name).write_text("made up")
     (script.parent / "data" / "cycle").symlink_to(script.parent)
-    assert sorted(shipping.pack_script_folder(script)) == [
+    assert sorted(shipping.pack_script_folder(script, script.parent)) == [
+        "data",
         "data/a.csv",
         "keys",
         "runs",
@@ -353,7 +356,7 @@ def test_only_code_and_data_are_shipped(tmp_path, monkeypatch):
     ]
     monkeypatch.setattr(shipping, "MAX_SHIPPED_BYTES", 10_100)
     with pytest.raises(ConfigError, match=r"such as .*a\.csv"):
-        shipping.pack_script_folder(script)
+        shipping.pack_script_folder(script, script.parent)
 
 
 def test_a_script_that_tests_world_size_is_told_which_line_to_change(tmp_path):

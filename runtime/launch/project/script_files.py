@@ -9,15 +9,20 @@ from itertools import islice
 from pathlib import Path
 
 from offbeat.core.errors import ConfigError
-from offbeat.runtime.launch.fleet.shipping import CACHE, CONFIG_SUFFIXES, MARKERS, SECRET, is_secret
+from offbeat.runtime.launch.project.ignore_rules import IgnoreRules
+from offbeat.runtime.launch.project.names import (
+    CACHE,
+    CONFIG_SUFFIXES,
+    is_cycle,
+    is_environment_or_run,
+    is_secret,
+)
 
-__all__: list[str] = []
-
-CODE_SUFFIXES = {".py", ".so"}
 CONFIG_FOLDERS = ("conf", "config", "configs", "cfg")
 MAX_CONFIG_BYTES = 10**6  # a larger file is data
 MAX_DATA_BYTES = 10**8  # of one file or folder that the script names
 MAX_DATA_FILES = 2000
+HIDDEN = "they are hidden, and git does not track them"
 # A TOML file with such a line is for offbeat or pip, and not for the script.
 TOOL_SETTINGS = re.compile(rb"^(\[\[hosts\]\]|\[build-system\]|\[tool\.|(work|script) = )", re.M)
 
@@ -25,35 +30,41 @@ TOOL_SETTINGS = re.compile(rb"^(\[\[hosts\]\]|\[build-system\]|\[tool\.|(work|sc
 class ScriptFiles:
     """The code and the configuration that a script uses below the folder ``root``.
 
-    That is its modules and packages, the configuration files beside it, and whatever these or its
-    ``arguments`` name. Named data count only ``with_data``.
+    That is its modules and packages, also in ``import_folders``, the configuration files beside
+    it, and whatever these or its ``arguments`` name. Named data count only ``with_data``. A file
+    that the ``rules`` ignore counts only if it is imported or named.
 
     Attributes:
-        paths: The files, and the folders that have to exist.
-        guessed: The files among those that only lie where configuration usually is.
+        paths: The files, and the folders that have to exist. Some may be secrets.
+        left_out: The named paths that are hidden or too large, with that reason.
+        outside: The named paths that exist, and are not below the root.
 
     Raises:
-        ConfigError: A file cannot be read, or the script is not valid Python.
+        ConfigError: The script is not valid Python.
     """
 
-    def __init__(self, script: Path, root: Path, arguments: Sequence[str], with_data: bool) -> None:
+    def __init__(
+        self,
+        script: Path,
+        root: Path,
+        arguments: Sequence[str],
+        with_data: bool,
+        import_folders: Sequence[Path],
+        rules: IgnoreRules,
+    ) -> None:
         self.paths: set[Path] = set()
-        self.guessed: set[Path] = set()
-        self._left_out: dict[Path, str] = {}  # with the reason
+        self.left_out: dict[Path, str] = {}
+        self.outside: set[Path] = set()
         self._script = script
         self._root = root
         self._with_data = with_data
+        self._rules = rules
         self._folders = {root, script.parent} if script.is_relative_to(root) else {root}
+        self._import_folders = {*self._folders, *import_folders}
         self._unread: list[Path] = []
         self._named: set[Path] = set()
-        self._packages: set[Path] = set()
-        try:
-            self._collect_files(arguments)
-        except OSError as error:
-            raise ConfigError(
-                f"{error.filename} would be copied with the script, but cannot be read "
-                f"({error.strerror}). Make it readable, or move it."
-            ) from None
+        self._modules: set[Path] = set()
+        self._collect_files(arguments)
 
     def _collect_files(self, arguments: Sequence[str]) -> None:
         if self._script.is_relative_to(self._root):
@@ -63,17 +74,12 @@ class ScriptFiles:
         for argument in arguments:
             for word in {argument, argument.rpartition("=")[2], *_split_words(argument)}:
                 self._follow_word(word, self._root)
-        self._read_files()
-        named = set(self.paths)
         for folder in self._folders:
-            for path in filter(_is_configuration, folder.iterdir()):
-                self._add_file(path)
-            for name in CONFIG_FOLDERS:
-                self._add_package(folder / name)
-        self.guessed = self.paths - named
-        self._read_files()
-
-    def _read_files(self) -> None:
+            usual = [path for name in CONFIG_FOLDERS for path in _walk_files(folder / name)]
+            code = [path for path in usual if path.suffix == ".py"]
+            for path in *code, *filter(_is_configuration, [*folder.iterdir(), *usual]):
+                if not self._rules.is_ignored(path):
+                    self._add_file(path)
         while self._unread:
             path = self._unread.pop()
             if path.suffix == ".py":
@@ -83,11 +89,10 @@ class ScriptFiles:
                     self._follow_word(word, path.parent)
 
     def _add_file(self, path: Path) -> None:
-        if is_secret(path):
-            self._left_out[path] = "its name suggests credentials"
-        elif path not in self.paths:
+        if path not in self.paths:
             self.paths.add(path)
-            self._unread.append(path)
+            if not is_secret(path):
+                self._unread.append(path)
 
     def _read_code(self, path: Path) -> None:
         try:
@@ -99,28 +104,36 @@ class ScriptFiles:
         for node in ast.walk(tree):
             if isinstance(node, ast.Import):
                 for alias in node.names:
-                    self._add_module(alias.name)
-            elif isinstance(node, ast.ImportFrom) and node.module and not node.level:
-                self._add_module(node.module)
+                    self._add_module(alias.name, self._import_folders)
+            elif isinstance(node, ast.ImportFrom):
+                folders = path.parents[node.level - 1 : node.level] or self._import_folders
+                for alias in node.names:
+                    self._add_module(f"{node.module or ''}.{alias.name}".lstrip("."), folders)
             elif isinstance(node, ast.Constant) and isinstance(node.value, str):
                 self._follow_word(node.value, path.parent)
 
-    def _add_module(self, dotted_name: str) -> None:
-        name = dotted_name.partition(".")[0]
-        for folder in self._folders:
-            for path in [folder / f"{name}.py", *folder.glob(f"{name}.*so")]:
-                if os.path.isfile(path):
-                    self._add_file(path)
-            self._add_package(folder / name)
+    def _add_module(self, dotted_name: str, folders: Iterable[Path]) -> None:
+        """Add a module with the packages above it. A name such as "models." means all below."""
+        for folder in folders:
+            for name in dotted_name.split("."):
+                if not name:
+                    self._add_package(folder, is_whole=True)
+                elif folder / name not in self._modules:
+                    self._modules.add(folder / name)
+                    for path in filter(os.path.isfile, _list_module_files(folder, name)):
+                        self._add_file(path)
+                    self._add_package(folder / name, is_whole=False)
+                if not os.path.isdir(folder := folder / name):
+                    break
 
-    def _add_package(self, folder: Path) -> None:
+    def _add_package(self, folder: Path, is_whole: bool) -> None:
         """Add all code and configuration in a package, since it may import its parts by name."""
-        if folder in self._packages or not os.path.isdir(folder):
-            return
-        self._packages.add(folder)
-        if folder.name in CONFIG_FOLDERS or any(folder.glob("*.py")) or any(folder.glob("*/*.py")):
+        if os.path.isdir(folder) and (any(folder.glob("*.py")) or any(folder.glob("*/*.py"))):
+            is_whole = is_whole or self._rules.is_ignored(folder)
             for path in _walk_files(folder):
-                if path.suffix in CODE_SUFFIXES or _is_configuration(path):
+                is_text = path.suffix == ".py" or _is_configuration(path)
+                is_library = path.suffix == ".so"  # an extension may link to it
+                if is_library or (is_text and (is_whole or not self._rules.is_ignored(path))):
                     self._add_file(path)
 
     def _follow_word(self, word: str, own_folder: Path) -> None:
@@ -128,7 +141,9 @@ class ScriptFiles:
         if not word.strip("./") or os.path.isabs(word):
             return
         if re.fullmatch(r"[A-Za-z_]\w*\.[\w.]*", word):
-            self._add_module(word)
+            self._add_module(word, self._import_folders)
+        elif re.fullmatch(r"\.[A-Za-z_][\w.]*", word):  # for import_module
+            self._add_module(word[1:], [own_folder])
         for folder in {own_folder, *self._folders}:
             path = Path(os.path.normpath(folder / word))
             if word.isidentifier() and os.path.isfile(f"{path}.py"):
@@ -150,37 +165,25 @@ class ScriptFiles:
             return
         self._named.add(path)
         if not path.is_relative_to(self._root):
-            self._left_out[path] = f"it is outside {self._root}"
+            self.outside.add(path)
             return
         if any(part.startswith(".") for part in path.relative_to(self._root).parts):
-            self._left_out[path] = "it is hidden"
+            self.left_out[path] = HIDDEN
             return
-        files = list(islice(_walk_files(path), MAX_DATA_FILES + 1))
+        files = list(islice(_walk_files(path, with_hidden=self._with_data), MAX_DATA_FILES + 1))
         size = sum(file.stat().st_size for file in files)
         if len(files) > MAX_DATA_FILES or size > MAX_DATA_BYTES:
             if self._with_data:
                 limits = f"{MAX_DATA_BYTES // 10**6} MB or {MAX_DATA_FILES:,} files"
-                self._left_out[path] = f"it has more than {limits}"
+                self.left_out[path] = f"each has more than {limits}"
         elif self._with_data or all(
-            file.suffix in (".py", ".md") or _is_configuration(file) for file in files
+            file.suffix in (".py", ".md") or _is_configuration(file) or is_secret(file)
+            for file in files
         ):
             for file in files:
                 self._add_file(file)
             if path.is_dir():
                 self.paths.add(path)
-
-    def list_outside_paths(self) -> list[Path]:
-        """Return the named paths that exist, and are not below the root."""
-        return sorted(path for path in self._left_out if not path.is_relative_to(self._root))
-
-    def list_notes(self, besides: Sequence[Path] = ()) -> list[str]:
-        """Return a sentence for each path that is left out, ``besides`` those shipped otherwise."""
-        return [
-            f"{os.path.relpath(path, self._root)} is not copied, because {why}. If the script "
-            "reads it, use an absolute path that every machine has."
-            for path, why in sorted(self._left_out.items())
-            if not any(file.is_relative_to(path) for file in besides)
-        ]
 
 
 def list_relative_paths(script: Path, arguments: Sequence[str]) -> list[str]:
@@ -203,26 +206,25 @@ def _split_words(text: str) -> set[str]:
     return set(re.findall(r"[\w./+*-]+", text))
 
 
-def _is_private(path: Path) -> bool:
-    return path.name.startswith(".") or path.suffix == SECRET
+def _list_module_files(folder: Path, name: str) -> list[Path]:
+    return [folder / f"{name}.py", folder / name / "__init__.py", *folder.glob(f"{name}.*so")]
 
 
 def _is_configuration(path: Path) -> bool:
-    if path.suffix not in CONFIG_SUFFIXES or _is_private(path) or not path.is_file():
+    if path.suffix not in CONFIG_SUFFIXES or path.name.startswith(".") or not path.is_file():
         return False
     if path.stat().st_size > MAX_CONFIG_BYTES:
         return False
     return path.suffix != ".toml" or not TOOL_SETTINGS.search(path.read_bytes())
 
 
-def _walk_files(path: Path) -> Iterator[Path]:
-    """Yield the files at or below ``path``, without environments, run folders and secrets."""
-    if _is_private(path) or path.name == CACHE:
-        return
+def _walk_files(path: Path, with_hidden: bool = False) -> Iterator[Path]:
+    """Yield the files at or below ``path``, without hidden folders, environments and runs."""
+    is_hidden = path.name.startswith(".")
     if path.is_file():
-        yield path
-    elif path.is_dir() and not any((path / marker).exists() for marker in MARKERS):
-        if path.is_symlink() and any(path.samefile(parent) for parent in path.parents):
-            return
+        if with_hidden or not is_hidden:  # such as the .metadata of a checkpoint
+            yield path
+    elif path.is_dir() and not (is_hidden or is_environment_or_run(path) or is_cycle(path)):
         for child in sorted(path.iterdir()):
-            yield from _walk_files(child)
+            if child.name != CACHE:
+                yield from _walk_files(child, with_hidden)

@@ -1,0 +1,1 @@
+"""Which files of a user's project are copied to other machines."""
