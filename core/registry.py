@@ -336,6 +336,8 @@ class Registry:
         signature = inspect.signature(factory)
         checked = validated(f'{self.label} "{name}"')(factory)
         convert = _ArgumentConverter({key: p.annotation for key, p in signature.parameters.items()})
+        # A field with a default_factory has this placeholder, and each object makes its own value.
+        fresh = {key for key, p in signature.parameters.items() if repr(p.default) == "<factory>"}
 
         @functools.wraps(factory)
         def build(*args: Any, **kwargs: Any) -> Any:
@@ -344,7 +346,8 @@ class Registry:
             bound = signature.bind(*args, **kwargs)
             given = frozenset(bound.arguments)
             bound.apply_defaults()
-            part.spec = Spec(name, dict(bound.arguments), given)
+            options = {k: v for k, v in bound.arguments.items() if k in given or k not in fresh}
+            part.spec = Spec(name, options, given)
             return part
 
         marks = {k: _find_marker(p.annotation) for k, p in signature.parameters.items()}

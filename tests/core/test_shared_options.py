@@ -1,6 +1,7 @@
 """Options that are declared once appear in each function's signature and docstring."""
 
 import inspect
+from dataclasses import dataclass, field
 from typing import Annotated, TypedDict, Unpack
 
 import pytest
@@ -66,3 +67,17 @@ def test_a_registry_validates_and_records_shared_options():
         registry.parse("fetch(attempts=0)")
     with pytest.raises(ConfigError, match='did you mean "attempts"'):
         registry.parse("fetch(atempts=1)")
+
+
+def test_a_field_with_a_default_factory_is_rebuilt_from_the_spec():
+    @dataclass
+    class Collecting:
+        lr: float = 0.1
+        held: list = field(default_factory=list)
+
+    build = Registry("rule").register("collecting")(Collecting)
+    first = build()
+    first.held.append(1)
+    assert first.spec.table() == {"name": "collecting", "lr": 0.1}
+    assert build(**first.spec.options).held == []
+    assert build(held=[2]).spec.options["held"] == [2]
