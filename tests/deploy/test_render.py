@@ -228,7 +228,7 @@ def test_a_rayjob_has_the_expected_cluster(tmp_path):
     text = RAY.replace("num_cpus = 1", 'num_cpus = 1, num_gpus = 1, device = "cuda"')
     image = ["--image", "registry:5000/us/offbeat:1"]
     out = deploying.deploy(tmp_path, "kuberay", "server", "--device", "cuda", *image, text=text)
-    _, claim, job = yaml.safe_load_all((out / "rayjob.yaml").read_text())
+    _, claim, _, job = yaml.safe_load_all((out / "rayjob.yaml").read_text())
     assert (job["apiVersion"], job["kind"]) == ("ray.io/v1", "RayJob")
     cluster = job["spec"]["rayClusterSpec"]
     (workers,) = cluster["workerGroupSpecs"]
@@ -253,9 +253,23 @@ def test_a_rayjob_has_the_expected_cluster(tmp_path):
         validator.validate(pod, "1.30", strict=True)
 
 
+def test_a_rayjob_admits_only_its_own_pods_and_the_operator(tmp_path):
+    *_, policy, job = yaml.safe_load_all((rayjob(tmp_path) / "rayjob.yaml").read_text())
+    assert (policy["kind"], policy["spec"]["policyTypes"]) == ("NetworkPolicy", ["Ingress"])
+    selector, (own, operator) = policy["spec"]["podSelector"], policy["spec"]["ingress"]
+    cluster = job["spec"]["rayClusterSpec"]
+    pods = [group["template"] for group in (cluster["headGroupSpec"], *cluster["workerGroupSpecs"])]
+    for pod in *pods, job["spec"]["submitterPodTemplate"]:
+        assert selector["matchLabels"].items() <= pod["metadata"]["labels"].items()
+    assert job["metadata"]["name"] in selector["matchLabels"].values()
+    assert own == {"from": [{"podSelector": selector}]}
+    assert [port["port"] for port in operator["ports"]] == [8265]
+    assert all(source["podSelector"]["matchLabels"] for source in operator["from"])
+
+
 @pytest.mark.parametrize("there", [False, True])
 def test_a_rayjob_resumes_an_existing_run(there, tmp_path):
-    config, _, job = yaml.safe_load_all((rayjob(tmp_path) / "rayjob.yaml").read_text())
+    config, *_, job = yaml.safe_load_all((rayjob(tmp_path) / "rayjob.yaml").read_text())
     folder = tmp_path / "run-folder"
     entry = config["data"]["entry.sh"].replace("/run-folder", str(folder))
     (tmp_path / "entry.sh").write_text(entry)
@@ -552,7 +566,7 @@ def test_the_run_name_is_derived_from_the_file_name(tmp_path, capsys):
 def test_gossip_on_ray_has_pods_for_its_actors(tmp_path):
     text = RAY.splitlines()[0].replace("}", ", workers_per_actor = 3}\n") + deploying.PEERS
     out = deploying.deploy(tmp_path, "kuberay", "peers", text=text)
-    config, _, job = yaml.safe_load_all((out / "rayjob.yaml").read_text())
+    config, *_, job = yaml.safe_load_all((out / "rayjob.yaml").read_text())
     assert config["data"].keys() == {"experiment.toml", "entry.sh"}
     assert job["spec"]["rayClusterSpec"]["workerGroupSpecs"][0]["replicas"] == 1
 

@@ -95,7 +95,7 @@ def test_the_gpu_image_installs_a_build_that_its_torch_has(torch, cuda, index, m
 def test_a_ray_job_has_the_token_the_drain_time_and_the_volume_that_it_needs(monkeypatch):
     pretend_versions(monkeypatch, ray="2.61.0")
     out = deploy("kuberay", "--grace-s", "600", "--memory", "64Gi", "--server-memory", "4Gi")
-    _, claim, job = yaml.safe_load_all((out / "rayjob.yaml").read_text())
+    _, claim, _, job = yaml.safe_load_all((out / "rayjob.yaml").read_text())
     assert claim["spec"]["resources"]["requests"]["storage"] == "130Gi"
     cluster = job["spec"]["rayClusterSpec"]
     assert cluster["authOptions"] == {"mode": "token"}
@@ -108,7 +108,7 @@ def test_a_ray_job_launches_the_script_with_one_machine_in_each_pod(monkeypatch)
     pretend_versions(monkeypatch, ray="2.60.0")
     options = "--device", "cuda", "--nproc-per-node", "2", "--cpus", "3.5", "--set", "timeout_s=20"
     out = deploy("kuberay", *options, "--script-args", "--lr 0.1")
-    config, _, job = yaml.safe_load_all((out / "rayjob.yaml").read_text())
+    config, *_, job = yaml.safe_load_all((out / "rayjob.yaml").read_text())
     words = shlex.split(config["data"]["entry.sh"].splitlines()[-1])[2:]
     given = deploying.parses(words)
     assert (given["fleet"], given["timeout_s"], given["nproc_per_node"]) == ("3", 20, 2)
@@ -129,7 +129,7 @@ def test_a_ray_job_launches_the_script_with_one_machine_in_each_pod(monkeypatch)
 
 def test_a_ray_job_retries_in_the_same_folder_and_can_require_a_token():
     out = deploy("kuberay", "--token-auth", "--grace-s", "200")
-    config, _, job = yaml.safe_load_all((out / "rayjob.yaml").read_text())
+    config, *_, job = yaml.safe_load_all((out / "rayjob.yaml").read_text())
     given = deploying.parses(shlex.split(config["data"]["entry.sh"].splitlines()[-1])[2:])
     assert (str(given["out"]), given["grace_s"]) == ("/run-folder/train", 200)
     variables = yaml.safe_load(job["spec"]["runtimeEnvYAML"])["env_vars"]

@@ -48,6 +48,21 @@ kind: PersistentVolumeClaim
 metadata: {{ metadata() }}
 spec: {{ claim() }}
 ---
+# Whoever reaches Ray can run code on it, so its pods admit only each other and KubeRay's operator.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata: {{ metadata() }}
+spec:
+  podSelector: {matchLabels: {{ labels() }}}
+  policyTypes: [Ingress]
+  ingress:
+    - from:
+        - podSelector: {matchLabels: {{ labels() }}}
+    - from:  # it asks the dashboard for the job's status
+        - namespaceSelector: {}
+          podSelector: {matchLabels: {app.kubernetes.io/component: kuberay-operator}}
+      ports: [{protocol: TCP, port: 8265}]
+---
 apiVersion: ray.io/v1
 kind: RayJob
 metadata: {{ metadata() }}
