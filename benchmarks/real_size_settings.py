@@ -61,6 +61,7 @@ CONTENDERS = {
     "async-allreduce, int4, balance": ASYNC_INT4._replace(divides_steps=True),
     "async-diloco, int4": Contender(method="async-diloco(compressor=int4)", local_steps=4),
     "asgrad, int4": ASGRAD,
+    "asgrad, rotated2": Contender(method="asgrad(compressor=rotated2)"),
     "asgrad, int4, balance": ASGRAD._replace(divides_steps=True),
     "shuffled-auto, int4": SHUFFLED,
     "shuffled-auto, int4, balance": SHUFFLED._replace(divides_steps=True),
@@ -81,6 +82,7 @@ CONTENDERS = {
 }
 LAUNCHED = (
     "asgrad, int4",
+    "asgrad, rotated2",
     "asgrad, int4, balance",
     "allreduce, int4",
     "allreduce, rotated2",

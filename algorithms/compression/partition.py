@@ -245,12 +245,14 @@ class PartReducer(Stateful):
     Args:
         partition: The blocks and parts.
         node: Its index. None stands for all nodes at once, whose one part is the whole vector.
+        has_owners: False if what ``encode`` returns is decoded as it is, without an average.
     """
 
-    def __init__(self, partition: Partition, node: int | None) -> None:
+    def __init__(self, partition: Partition, node: int | None, has_owners: bool = True) -> None:
         self.partition = partition
         self._format = partition.format
-        self._formats = {"sender": self._format, "owner": self._format.for_means()}  # by writer
+        decoded = self._format.for_means() if has_owners else self._format
+        self._formats = {"sender": self._format, "owner": decoded}  # by writer
         self._place = [partition.n, -1 if node is None else node, partition.nbytes]
         self._errors: dict[str, Any] = {}  # "sender" and "owner", from their first use on
         self._shared: set[str] = set()  # those of them that a copy has too

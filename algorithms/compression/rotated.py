@@ -339,8 +339,8 @@ class RotatedPairs(Compressor):
 
     def _compress(self, x: Array, rng: np.random.Generator) -> Message:
         raise ConfigError(
-            'compressor: rotated2 works only in "allreduce" and "async-allreduce". Use "int4" or '
-            '"rotated1" here.'
+            'compressor: rotated2 works only in "allreduce" and "async-allreduce", and in a '
+            'script also in "asgrad". Use "int4" or "rotated1" here.'
         )
 
 

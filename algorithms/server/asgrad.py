@@ -129,7 +129,8 @@ def asgrad_preset(*, lr: Positive = 0.1, compressor: str | None = None) -> Metho
 
     Args:
         lr: Learning rate of the mean of n gradients, in a run without an optimiser.
-        compressor: Compresses the gradients with error feedback, as "int8" and "int4" do.
+        compressor: Compresses the gradients with error feedback, as "int8" and "int4" do. A script
+            can also use "rotated2", which sends half of int4's bytes and needs no feedback.
     """
     return set_compressor(LookAheadMethod(Schedule(Permuted()), [StepSize(lr)]), compressor)
 

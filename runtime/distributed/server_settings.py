@@ -141,10 +141,14 @@ def make_carrier(method: Algorithm) -> Gossip:
 
     name = get_method_name(method)
     compressor = getattr(method, "update_compressor", None) or "identity"
-    if not can_partition(made(compressor)) or is_rotated(made(compressor)):
+    part, sends_gradients = made(compressor), has_gradient_jobs(method)
+    # The correction of the drift needs error feedback. One bit ends at a higher loss.
+    takes_rotated = sends_gradients and compressor == "rotated2"
+    if not can_partition(part) or (is_rotated(part) and not takes_rotated):
+        further = '"rotated2", ' if sends_gradients else ""
         raise ConfigError(
-            f'compressor: in a script, {name} cannot use "{compressor}". Use "int8", "int4" or '
-            '"bf16".'
+            f'compressor: in a script, {name} cannot use "{compressor}". Use {further}"int4", '
+            '"int8" or "bf16".'
         )
-    carrier = "async-allreduce" if has_gradient_jobs(method) else "async-diloco"
+    carrier = "async-allreduce" if sends_gradients else "async-diloco"
     return cast(Gossip, ALGORITHMS[carrier](compressor=compressor))

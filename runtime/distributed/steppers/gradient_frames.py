@@ -38,7 +38,7 @@ class GradientFrames:
     def __init__(self, partition: "Partition", has_values: bool) -> None:
         from offbeat.algorithms.compression.partition import PartReducer
 
-        self._make_codec = partial(PartReducer, partition, 0)
+        self._make_codec = partial(PartReducer, partition, 0, has_owners=False)
         self._partition = partition
         self._has_values = has_values
         self.encoder = self._make_codec()
@@ -58,7 +58,8 @@ class GradientFrames:
         data, rows = to_numpy(encoded), self._partition.format
         with np.errstate(all="ignore"):
             self.encoder.advance_scales(encoded)
-            if len(data) and not rows.is_exact and rows.has_overflow(data.reshape(-1, rows.nbytes)):
+            has_errors = len(data) and rows.feeds_back_errors and not rows.is_exact
+            if has_errors and rows.has_overflow(data.reshape(-1, rows.nbytes)):
                 self.encoder.clear_errors()
         return data
 

@@ -19,9 +19,11 @@ from torch.utils.data import DataLoader, TensorDataset
 from unusual_optimizers import Fading, HeavyBall, Lion, Opaque, UnusualName, as_observer
 
 import offbeat
+from offbeat.algorithms.base import ALGORITHMS
 from offbeat.algorithms.compression.contract import made
 from offbeat.algorithms.compression.partition import Partition
 from offbeat.runtime.cli.new import new
+from offbeat.runtime.distributed.server_settings import make_carrier
 from offbeat.runtime.distributed.steppers.gradient_frames import GradientFrames
 from offbeat.runtime.report.recorded import read_rows
 from offbeat.workers.work.optimizers.momentum import StepChanges, StepForm
@@ -292,7 +294,9 @@ def resume_within_a_step(rank, method):
     return ends
 
 
-@pytest.mark.parametrize("method", ["asgrad", "asgrad(compressor=int4)"])
+@pytest.mark.parametrize(
+    "method", ["asgrad", *(f"asgrad(compressor={one})" for one in ("int4", "rotated2"))]
+)
 def test_a_resume_keeps_an_incomplete_mean_and_the_scales(method, pool):
     for whole, resumed in pool.run(resume_within_a_step, method):
         assert whole == resumed
@@ -317,11 +321,11 @@ def weigh_rows(outputs, targets):
     return ((outputs - targets).square() * ROW_WEIGHTS).mean()
 
 
-def train_small_rows(rank):
+def train_small_rows(rank, method="asgrad(compressor=int4)"):
     model, teacher, data = make_rows_problem()
     loader = DataLoader(data, batch_sampler=offbeat.SharedBatchSampler(data, 16))
     inner = torch.optim.Adam(model.parameters(), 0.01)
-    with offbeat.DistributedOptimizer(model, inner, "asgrad(compressor=int4)") as optimizer:
+    with offbeat.DistributedOptimizer(model, inner, method) as optimizer:
         for _ in range(120):
             for inputs, targets in optimizer.batches(loader):
                 optimizer.zero_grad()
@@ -337,6 +341,32 @@ def test_int4_trains_the_outputs_whose_loss_has_a_small_weight(pool):
     simulated = (result.model().weight.detach() - teacher).square().sum(1)
     for errors in simulated, pool.run(train_small_rows)[0]:
         assert errors[1::2].mean() < 5 * errors[::2].mean() < 0.1
+
+
+def test_two_bits_train_those_outputs_too(pool):
+    first, *others = pool.run(train_small_rows, "asgrad(compressor=rotated2)")
+    assert all(torch.equal(first, errors) for errors in others)
+    assert first[1::2].mean() < 5 * first[::2].mean() < 0.1
+
+
+def test_frames_of_two_bits_decode_to_the_gradient_on_average():
+    partition = Partition(made("rotated2"), [256], np.dtype("float32"), 1, scales_entries=True)
+    sender, receiver = (GradientFrames(partition, has_values=True) for _ in range(2))
+    gradient, decoded = torch.randn(256, generator=torch.Generator().manual_seed(0)), []
+    for _ in range(400):
+        assert receiver.accept(0, sender.sent)
+        decoded.append(receiver.decode(0, torch.from_numpy(sender.encode(gradient, None))))
+    errors = (np.array(decoded) - gradient.numpy()) / gradient.norm().item()
+    assert np.linalg.norm(errors, axis=1).mean() < 0.45
+    assert np.linalg.norm(errors.mean(0)) < 0.04
+
+
+@pytest.mark.parametrize(
+    "method", ["asgrad(compressor=rotated1)", "delayed-nesterov-auto(compressor=rotated2)"]
+)
+def test_a_script_refuses_a_rotation_that_would_not_hold_the_loss(method):
+    with pytest.raises(offbeat.ConfigError, match=r'cannot use "rotated.*"int4"'):
+        make_carrier(ALGORITHMS.parse(method))
 
 
 def test_after_a_lost_frame_all_skip_its_sender_until_that_starts_again():

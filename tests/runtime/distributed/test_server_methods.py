@@ -143,6 +143,7 @@ def test_a_machine_of_two_processes_corrects_its_drift(tmp_path):
         {"method": "random"},
         {"method": "delayed-nesterov(momentum=0.5)", "local_steps": 3},
         {"method": "dylu(momentum=0.5)", "local_steps": 3},
+        pytest.param({"method": "asgrad(compressor=rotated2)", "bad_batch": 3}, id="two bits"),
     ],
     ids=lambda stage: stage["method"].partition("(")[0],
 )
