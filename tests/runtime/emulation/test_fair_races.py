@@ -78,6 +78,16 @@ def test_a_stand_in_takes_the_time_of_a_model_of_several_buckets(method, tmp_pat
     assert small.summary["time_s"] == pytest.approx(large.summary["time_s"], rel=0.02)
 
 
+def test_two_bits_of_a_small_model_leave_during_the_backward_pass(tmp_path):
+    """Three buckets take 0.2 s each, and are ready 0.44 s, 0.22 s and 0 s before the pass ends."""
+    parameters = 6 * 520**2
+    bandwidth = 4 / 3 * parameters * 34 / 128 / 0.6
+    fleet = f"3 1s bandwidth={bandwidth} parameters={parameters}"
+    _, (result,) = train(tmp_path, fleet, 20, ("allreduce(compressor=rotated2)", SMALL, 0))
+    first_s = 1 + 0.6  # a first pass shows when the gradient is complete
+    assert result["seconds"] == pytest.approx(first_s + 19 * (1 + 0.2), rel=0.03)
+
+
 # NCCL's all-reduce of 128 MiB on AWS, from the repository BinhangYuan/tc_cluster_setting.
 PUBLISHED = [
     ("4 1ms bandwidth=1Gbit/s latency_s=10ms", 1.669),
