@@ -5,14 +5,16 @@ each host measures its rates. At the end the run's folder is deleted, here and o
 """
 
 import json
+import math
 import shlex
 import signal
 import subprocess
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor, as_completed, wait
+from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor, as_completed, wait
 from contextlib import closing, contextmanager
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from types import FrameType
@@ -56,15 +58,8 @@ class HostMeasurements(NamedTuple):
     host_rates: list[dict[str, float]]
 
 
-def measure_hosts(
-    hosts: str,
-    script: Path,
-    module: str,
-    arguments: Sequence[str],
-    seconds: float,
-    is_unchanged: bool,
-) -> HostMeasurements:
-    """Time a script's batches for so many ``seconds`` on the ``hosts``, and their links and rates.
+def measure_hosts(request: HostsRequest, seconds: float) -> HostMeasurements:
+    """Time a script's batches for so many ``seconds`` on the hosts, and their links and rates.
 
     Raises:
         ConfigError: A host cannot be used, or the script has ended too soon.
@@ -72,23 +67,20 @@ def measure_hosts(
         HostError: A host has stopped replying.
         KeyboardInterrupt: A signal has ended the command.
     """
-    system.require_posix("offbeat calibrate --hosts")
+    request = replace(request, forwarded={"time_batches": seconds})
+    with driving_temporarily(MeasuringDriver, request) as driver:
+        return driver.measure()
+
+
+@contextmanager
+def driving_temporarily[D: TemporaryDriver](kind: type[D], request: HostsRequest) -> Iterator[D]:
+    """Yield a driver whose ``out`` is in a temporary folder, and clean the hosts afterwards."""
+    system.require_posix("--hosts")
     with _handling_signals(_interrupt), tempfile.TemporaryDirectory(prefix="offbeat-") as folder:
-        request = HostsRequest(
-            hosts=hosts,
-            script=script,
-            module=module,
-            arguments=arguments,
-            out=Path(folder, "calibrate"),
-            processes=1,
-            grace_s=None,
-            forwarded={"time_batches": seconds},
-            is_unchanged=is_unchanged,
-        )
-        driver = MeasuringDriver(request)
+        driver = kind(replace(request, out=Path(folder, request.out.name)))
         try:
             driver.local_home.mkdir(parents=True)
-            return driver.measure()
+            yield driver
         except OSError as error:
             raise StorageError(f"{error.filename or folder}: {error.strerror}") from error
         finally:
@@ -116,88 +108,61 @@ def _interrupt(number: int, frame: FrameType | None) -> None:
 
 def _ask_for_patience(number: int, frame: FrameType | None) -> None:
     if number == signal.SIGINT:
-        show_line("still removing the calibration from the hosts.")
+        show_line("still removing the measurement from the hosts.")
 
 
-class MeasuringDriver(HostsDriver):
-    """Runs a request whose machines time their batches."""
-
-    _measures_bandwidth = True
+class TemporaryDriver(HostsDriver):
+    """Runs a request whose machines time the script, and removes it from the hosts again."""
 
     def __init__(self, request: HostsRequest) -> None:
         super().__init__(request)
         self._pushed: Hosts | None = None
         self._started: list[str] = []
-        self._timed: set[str] = set()  # the nodes of an unchanged script that may be stopped
-
-    def measure(self) -> HostMeasurements:
-        """Return the measurements. Call ``clean_hosts`` afterwards, also if this has failed."""
-        self._open_run()
-        prepared = self._prepare_hosts({})
-        _check_links(prepared)
-        show_line("timing the script's batches on each machine.")
-        machines = self._time_machines(self._record.nodes)
-        show_line("measuring the rates of compression and encryption on each host.")
-        slots = {host.name: host.slots for host in prepared.hosts.hosts}
-        rates = map_nodes(partial(self._measure_rates, prepared, machines), slots)
-        return HostMeasurements(machines, slots, prepared.checks.links, list(rates.values()))
+        self._timed: set[str] = set()  # the nodes that may be stopped
 
     def _push_recipe(self, hosts: Hosts, facts: Mapping[str, HostFacts]) -> None:
         self._pushed = hosts
         super()._push_recipe(hosts, facts)
-        if any(not host.login.local_home for host in facts.values()):
-            show_line("measuring the links, one at a time.")
 
-    def _time_machines(self, nodes: list[str]) -> dict[str, MachineTimes]:
-        self._started = nodes
+    @contextmanager
+    def _starting_nodes(self) -> Iterator[ThreadPoolExecutor]:
+        """Start all nodes, and yield a thread for each."""
+        nodes = self._started = self._record.nodes
+        self._timed = set()
         map_nodes(partial(self.launcher.call, "start"), nodes)
         pool = ThreadPoolExecutor(len(nodes))
         try:
-            if self._request.is_unchanged:
-                ends = {node: pool.submit(self._follow_to_end, node) for node in nodes}
-                return self._await_all_machines(ends)
-            futures = {node: pool.submit(self._await_machine, node) for node in nodes}
-            for future in as_completed(futures.values()):
-                future.result()  # the first failure ends the calibration
-            return {node: future.result() for node, future in futures.items()}
+            yield pool
         finally:
-            pool.shutdown(wait=False)  # the other threads end when their nodes are stopped
+            pool.shutdown(wait=False)  # the threads end when their nodes are stopped
 
-    def _await_machine(self, node: str) -> MachineTimes:
-        state, output = self._follow_to_end(node)
-        entries = self._fetch_entries(node) if isinstance(state, ExitCode) else []
-        if state != SUCCEEDED and not any(isinstance(entry, ScriptEnded) for entry in entries):
-            raise ComputeError(
-                f"--script: it has failed on {node}, where it ran alone with local steps. Its "
-                f"output ends:\n{output}"
-            )
-        return summarize_machine(node, entries)
+    def _time_together(self, deadline_s: float = math.inf) -> dict[str, list[TimingEntry]]:
+        """Run the script until all nodes are timed, and return their entries.
 
-    def _await_all_machines(
-        self, ends: Mapping[str, Future[tuple[NodeState, str]]]
-    ) -> dict[str, MachineTimes]:
-        """Stop an unchanged script on all nodes, once all are timed or one has failed."""
-        while any(node not in self._timed and not end.done() for node, end in ends.items()):
-            if any(end.done() and end.result()[0] != SUCCEEDED for end in ends.values()):
-                wait(ends.values(), SETTLE_S)
-                break
-            time.sleep(TICK_S)
-        states = {node: end.result()[0] for node, end in ends.items() if end.done()}
-        entries = map_nodes(self._fetch_entries, ends)
-        map_nodes(partial(self.launcher.call, "stop"), ends)
+        Raises:
+            ComputeError: It has failed. The message begins with "it has failed on".
+        """
+        with self._starting_nodes() as pool:
+            ends = {node: pool.submit(self._follow_to_end, node) for node in self._started}
+            while any(node not in self._timed and not end.done() for node, end in ends.items()):
+                if any(end.done() and end.result()[0] != SUCCEEDED for end in ends.values()):
+                    wait(ends.values(), SETTLE_S)
+                    break
+                if time.monotonic() > deadline_s:
+                    break
+                time.sleep(TICK_S)
+            states = {node: end.result()[0] for node, end in ends.items() if end.done()}
+            entries = map_nodes(self._fetch_entries, ends)
+            map_nodes(partial(self.launcher.call, "stop"), ends)
+            wait(ends.values(), SETTLE_S)
         # A guard that has ended one node has ended all.
         guards = [one for own in entries.values() for one in own if isinstance(one, ScriptEnded)]
         failures = {node: state for node, state in states.items() if state != SUCCEEDED}
         if failures and not guards:
             node = find_cause(failures)
-            raise ComputeError(
-                f"--ddp: it has failed on {node}, where it ran with local steps. Its output "
-                f"ends:\n{ends[node].result()[1]}"
-            )
-        return {
-            node: summarize_machine(node, [*own, *guards], is_unchanged=True)
-            for node, own in entries.items()
-        }
+            output = ends[node].result()[1]
+            raise ComputeError(f"it has failed on {node}. Its output ends:\n{output}")
+        return {node: [*own, *guards] for node, own in entries.items()}
 
     def _fetch_entries(self, node: str) -> list[TimingEntry]:
         folder = self._recipe / "records" / node
@@ -217,9 +182,74 @@ class MeasuringDriver(HostsDriver):
                         return part.state, tail.decode(errors="replace").strip()
             except HostError as error:
                 problem = str(error)
-            if not self._started:  # the calibration has ended
+            if not self._started:  # the measurement has ended
                 break
         raise HostError(f"--hosts: {node} no longer replies: {problem}. Try again once ssh works.")
+
+    def clean_hosts(self) -> None:
+        """End the run's processes and delete its folders, and name any host where that fails."""
+        started, self._started = self._started, []
+        if self._pushed is None or not self.launcher.path.exists():
+            return
+        map_nodes(partial(self._try_call, "stop"), started)  # so that they remove their own files
+        hosts = {host.nodes()[0].name: host.name for host in self._pushed.hosts}
+        for node, problem in map_nodes(partial(self._try_call, "remove"), hosts).items():
+            if problem:
+                show_line(f"{problem}. Delete ~/{self._folder} on {hosts[node]} yourself.")
+
+    def _try_call(self, command: str, node: str) -> str:
+        """Return why a command has failed, or ""."""
+        try:
+            self.launcher.call(command, node)
+        except HostError as error:
+            return str(error)
+        return ""
+
+
+class MeasuringDriver(TemporaryDriver):
+    """Runs a request whose machines time their batches."""
+
+    _measures_bandwidth = True
+
+    def measure(self) -> HostMeasurements:
+        """Return the measurements. Call ``clean_hosts`` afterwards, also if this has failed."""
+        self._open_run()
+        prepared = self._prepare_hosts({})
+        _check_links(prepared)
+        show_line("timing the script's batches on each machine.")
+        machines = self._time_machines()
+        show_line("measuring the rates of compression and encryption on each host.")
+        slots = {host.name: host.slots for host in prepared.hosts.hosts}
+        rates = map_nodes(partial(self._measure_rates, prepared, machines), slots)
+        return HostMeasurements(machines, slots, prepared.checks.links, list(rates.values()))
+
+    def _push_recipe(self, hosts: Hosts, facts: Mapping[str, HostFacts]) -> None:
+        super()._push_recipe(hosts, facts)
+        if any(not host.login.local_home for host in facts.values()):
+            show_line("measuring the links, one at a time.")
+
+    def _time_machines(self) -> dict[str, MachineTimes]:
+        if self._request.is_unchanged:
+            try:
+                entries = self._time_together()
+            except ComputeError as error:
+                raise ComputeError(f"--ddp: with local steps, {error}") from None
+            return {node: summarize_machine(node, own, True) for node, own in entries.items()}
+        with self._starting_nodes() as pool:
+            futures = {node: pool.submit(self._await_machine, node) for node in self._started}
+            for future in as_completed(futures.values()):
+                future.result()  # the first failure ends the calibration
+            return {node: future.result() for node, future in futures.items()}
+
+    def _await_machine(self, node: str) -> MachineTimes:
+        state, output = self._follow_to_end(node)
+        entries = self._fetch_entries(node) if isinstance(state, ExitCode) else []
+        if state != SUCCEEDED and not any(isinstance(entry, ScriptEnded) for entry in entries):
+            raise ComputeError(
+                f"--script: it has failed on {node}, where it ran alone with local steps. Its "
+                f"output ends:\n{output}"
+            )
+        return summarize_machine(node, entries)
 
     def _measure_rates(
         self, prepared: PreparedHosts, machines: Mapping[str, MachineTimes], name: str
@@ -246,25 +276,6 @@ class MeasuringDriver(HostsDriver):
                 return dict(json.loads(line))
             why = done.stderr.strip().rpartition("\n")[2] or "no reply"
         raise HostError(f"--hosts: the rates of {name} could not be measured ({why}).")
-
-    def clean_hosts(self) -> None:
-        """End the run's processes and delete its folders, and name any host where that fails."""
-        started, self._started = self._started, []
-        if self._pushed is None or not self.launcher.path.exists():
-            return
-        map_nodes(partial(self._try_call, "stop"), started)  # so that they remove their own files
-        hosts = {host.nodes()[0].name: host.name for host in self._pushed.hosts}
-        for node, problem in map_nodes(partial(self._try_call, "remove"), hosts).items():
-            if problem:
-                show_line(f"{problem}. Delete ~/{self._folder} on {hosts[node]} yourself.")
-
-    def _try_call(self, command: str, node: str) -> str:
-        """Return why a command has failed, or ""."""
-        try:
-            self.launcher.call(command, node)
-        except HostError as error:
-            return str(error)
-        return ""
 
 
 def _check_links(prepared: PreparedHosts) -> None:

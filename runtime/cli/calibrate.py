@@ -3,7 +3,7 @@
 import json
 import shlex
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -25,6 +25,9 @@ from offbeat.runtime.cli.runs import INTERRUPTED, console, print_plain
 from offbeat.runtime.cli.threads import release_torch_threads
 from offbeat.runtime.experiment.overrides import apply_overrides
 from offbeat.runtime.launch.modules import find_ddp_script, find_script
+
+if TYPE_CHECKING:
+    from offbeat.deploy.remote.request import HostsRequest
 
 
 def calibrate(
@@ -86,7 +89,6 @@ def calibrate(
         # Without a file, the parser takes the script's first argument for one.
         words = [] if file is None else [file, *(arguments or ())]
         _check_script_options(
-            words,
             algorithm=algorithm or None,
             task=task,
             workers=workers,
@@ -94,7 +96,8 @@ def calibrate(
             passes=None if passes == PASSES else passes,
             set=overrides or None,
         )
-        _calibrate_script(script, ddp, hosts, words, seconds, out.expanduser(), overwrite)
+        request = make_timing_request(script, ddp, hosts, words)
+        _calibrate_script(request, seconds, out.expanduser(), overwrite)
         return
     if arguments:
         raise ConfigError(
@@ -113,13 +116,8 @@ def calibrate(
         print_plain(f"fleet: {out}")
 
 
-def _check_script_options(words: list[str], **unused: object) -> None:
-    """Raise ConfigError for what only an experiment takes. The ``words`` are positional."""
-    if has_address(words):
-        raise ConfigError(
-            f'"{words[0]}" has no use beside a script and --hosts. Join the hosts by commas '
-            "without spaces, as in gpu1,gpu2, and put the script's arguments after --."
-        )
+def _check_script_options(**unused: object) -> None:
+    """Raise ConfigError for what only an experiment takes."""
     if given := [option for option, value in unused.items() if value is not None]:
         raise ConfigError(
             f"--{given[0]} is for an experiment, and cannot be combined with a script or --hosts. "
@@ -127,28 +125,45 @@ def _check_script_options(words: list[str], **unused: object) -> None:
         )
 
 
-def _calibrate_script(
-    script: Path | None,
-    ddp: str | None,
-    hosts: str | None,
-    words: list[str],
-    seconds: float,
-    out: Path,
-    overwrite: bool,
-) -> None:
-    from offbeat.deploy.remote.measuring import measure_hosts  # torch is slow to import
-    from offbeat.runtime.calibration.script_fleet import build_fleet_table
+def make_timing_request(
+    script: Path | None, ddp: str | None, hosts: str | None, words: list[str]
+) -> HostsRequest:
+    """Return the request to time a script on the hosts. The ``words`` are positional."""
+    from offbeat.deploy.remote.request import HostsRequest
 
+    if has_address(words):
+        raise ConfigError(
+            f'"{words[0]}" has no use beside a script and --hosts. Join the hosts by commas '
+            "without spaces, as in gpu1,gpu2, and put the script's arguments after --."
+        )
     if (script is None) == (ddp is None) or hosts is None:
         raise ConfigError(
             "--hosts goes with either --ddp or --script, as in --ddp train.py --hosts gpu1,gpu2. "
             'To measure two workers on this machine, pass --hosts "localhost slots=2".'
         )
     script, module = (find_script(script, ""), "") if ddp is None else find_ddp_script(ddp)
+    return HostsRequest(
+        hosts=hosts,
+        script=script,
+        module=module,
+        arguments=words,
+        out=Path("timing"),
+        processes=1,
+        grace_s=None,
+        forwarded={},
+        is_unchanged=ddp is not None,
+    )
+
+
+def _calibrate_script(request: HostsRequest, seconds: float, out: Path, overwrite: bool) -> None:
+    from offbeat.deploy.remote.measuring import measure_hosts  # torch is slow to import
+    from offbeat.runtime.calibration.script_fleet import build_fleet_table
+
+    script, module, words = request.script, request.module, request.arguments
     check_seconds(seconds)
     check_output(out, overwrite)
     try:
-        measured = measure_hosts(hosts, script, module, words, seconds, ddp is not None)
+        measured = measure_hosts(request, seconds)
     except KeyboardInterrupt:
         print_plain(f"interrupted; {out} was not written.")
         raise typer.Exit(INTERRUPTED) from None
@@ -170,7 +185,7 @@ def _calibrate_script(
     print_plain(f"parameters: {fleet['parameters']:,}")
     for note in notes:
         console.print(note, style="yellow", markup=False, highlight=False)
-    option = "--script" if ddp is None else "--ddp"
+    option = "--ddp" if request.is_unchanged else "--script"
     command = ["offbeat", "advise", option, module or _name_path(script), _name_path(out)]
     command += ["--", *words] if words else []
     print_plain(f"fleet: {out}\nTo find the best method for it, run:\n{shlex.join(command)}")
