@@ -28,6 +28,7 @@ MAX_THREADS = 4  # each needs about 200 MB
 GPU_PASS_VECTORS = 8  # so that a pass does not fit into a GPU's cache
 REPEATS = 3
 TIMEOUT_S = 60
+NCCL = "nccl"  # among a host's rates, the bandwidth between its GPUs
 
 Job = Callable[[], object]
 Workload = Callable[[NDArray], AbstractContextManager[Job]]
@@ -80,6 +81,30 @@ def measure_gpu_rates(device: str) -> dict[str, float]:
             times_s.append(time.perf_counter() - start_s)
         rates[name] = vectors * on_host.nbytes / statistics.median(times_s[1:])
     return rates
+
+
+def measure_nccl(ranks: int) -> float | None:
+    """Return the bytes per second that each GPU of this host sends in an all-reduce of NCCL.
+
+    It is None unless NCCL connects at least two GPUs of the ``ranks``.
+    """
+    import torch
+    from torch.cuda import nccl
+
+    count = min(ranks, torch.cuda.device_count())
+    if count < 2:
+        return None
+    tensors = [torch.zeros(ENTRIES, device=f"cuda:{index}") for index in range(count)]
+    if not nccl.is_available(tensors):
+        return None
+    times_s = []
+    for _ in range(1 + REPEATS):  # the first connects
+        start_s = time.perf_counter()
+        nccl.all_reduce(tensors)
+        for tensor in tensors:
+            tensor[0].item()  # waits for its device
+        times_s.append(time.perf_counter() - start_s)
+    return 2 * (1 - 1 / count) * tensors[0].nbytes / statistics.median(times_s[1:])
 
 
 def _make_all_reduce(compressor: str, x: Any) -> Job:

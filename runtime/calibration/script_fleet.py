@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 
 from offbeat.core.errors import ConfigError
 from offbeat.runtime.calibration.output import round_figure
+from offbeat.runtime.calibration.rates import NCCL
 from offbeat.runtime.distributed.batch_timer import ShareTime
 from offbeat.runtime.distributed.peers.fleet.timed import (
     MIN_TIMED_SHARES,
@@ -21,6 +22,7 @@ WARM_UP_FACTOR = 2.0  # a first share that is so much slower than the rest is st
 UNEVEN_FACTOR = 1.25  # of the mean time over the median, which gets a note
 EQUAL_LINKS_FACTOR = 1.15
 EQUAL_LATENCY_S = 0.001
+ASSUMED_NCCL = 10e9  # bytes per second, about those of 16 lanes of PCIe 3
 
 Pair = tuple[str, str]  # the sending and the receiving host
 Link = tuple[float, float | None]  # the latency, and the bandwidth if it was measured
@@ -156,13 +158,17 @@ def build_fleet_table(
         )
     keys = dict.fromkeys(key for rates in host_rates for key in rates)
     rates = {key: round_figure(min(own[key] for own in host_rates if key in own)) for key in keys}
+    nccl = rates.pop(NCCL, None)
+    devices = {machine.model.device for machine in machines.values()}
+    uses_nccl = devices == {"cuda"}
+    local_bandwidth = (nccl or ASSUMED_NCCL) if uses_nccl else rates["gloo"]
     means = [round_figure(machine.batch_s) for machine in machines.values()]
     sigmas = [round(machine.sigma, 3) for machine in machines.values()]
     fleet = {
         "workers": len(machines),
         "speeds": f"calibrated(mean={means}, sigma={sigmas})",
         "parameters": max(sizes.values()),
-        **describe_links(slots, links, local_bandwidth=rates["gloo"]),
+        **describe_links(slots, links, local_bandwidth),
         "rates": rates,
     }
     notes = [note for machine in machines.values() for note in machine.notes]
@@ -171,7 +177,23 @@ def build_fleet_table(
             f"{unmeasured} of the {len(links)} bandwidths were not measured, and are estimated "
             "from the other links of their hosts."
         )
-    devices = {machine.model.device for machine in machines.values()}
+    if uses_nccl and nccl is None and max(slots.values()) > 1:
+        notes.append(
+            "NCCL could not be measured between the GPUs of one host, and is assumed to send "
+            f"{ASSUMED_NCCL / 1e9:g} GB/s there."
+        )
+    if uses_nccl and links:
+        notes.append(
+            "Each link between hosts was measured with one TCP stream. NCCL may be much faster, "
+            "as over InfiniBand. To time DDP itself, run offbeat advise with --hosts."
+        )
+    if frozen := max(machine.model.frozen for machine in machines.values()):
+        trained = max(sizes.values())
+        notes.append(
+            f"{frozen:,} parameters were frozen in the timed steps, and the fleet has only the "
+            f"other {trained:,}. If a later stage trains them, give the script arguments that "
+            "begin with that stage, since its batches and its transfers take longer."
+        )
     fleet["device"] = "cpu" if "cpu" in devices else min(devices)
     if len(devices) > 1:
         listed = ", ".join(f"{one.model.device} on {name}" for name, one in machines.items())

@@ -19,8 +19,9 @@ from offbeat.runtime.calibration.calibrate import (
 )
 from offbeat.runtime.calibration.experiments import build_experiments, read_experiment
 from offbeat.runtime.calibration.output import check_output, write_fleet
-from offbeat.runtime.calibration.rates import measure_gpu_rates, measure_rates
+from offbeat.runtime.calibration.rates import NCCL, measure_gpu_rates, measure_nccl, measure_rates
 from offbeat.runtime.cli.launch import has_address
+from offbeat.runtime.cli.options import Env, Exclude, Include
 from offbeat.runtime.cli.runs import INTERRUPTED, console, print_plain
 from offbeat.runtime.cli.threads import release_torch_threads
 from offbeat.runtime.experiment.overrides import apply_overrides
@@ -76,6 +77,9 @@ def calibrate(
         str | None,
         typer.Option(help="In place of --script, an unchanged script for torchrun, or a module."),
     ] = None,
+    include: Include = None,
+    exclude: Exclude = None,
+    env: Env = None,
     rates_of: Annotated[
         str | None, typer.Option(help="Print this host's rates for a device.", hidden=True)
     ] = None,
@@ -85,7 +89,7 @@ def calibrate(
     if rates_of is not None:
         _print_rates(rates_of, workers or 1)
         return
-    if script is not None or ddp is not None or hosts is not None:
+    if script is not None or ddp is not None or hosts is not None or include or exclude or env:
         # Without a file, the parser takes the script's first argument for one.
         words = [] if file is None else [file, *(arguments or ())]
         _check_script_options(
@@ -96,7 +100,7 @@ def calibrate(
             passes=None if passes == PASSES else passes,
             set=overrides or None,
         )
-        request = make_timing_request(script, ddp, hosts, words)
+        request = make_timing_request(script, ddp, hosts, words, include, exclude, env)
         _calibrate_script(request, seconds, out.expanduser(), overwrite)
         return
     if arguments:
@@ -126,10 +130,17 @@ def _check_script_options(**unused: object) -> None:
 
 
 def make_timing_request(
-    script: Path | None, ddp: str | None, hosts: str | None, words: list[str]
+    script: Path | None,
+    ddp: str | None,
+    hosts: str | None,
+    words: list[str],
+    include: list[str] | None,
+    exclude: list[str] | None,
+    env: list[str] | None,
 ) -> HostsRequest:
     """Return the request to time a script on the hosts. The ``words`` are positional."""
     from offbeat.deploy.remote.request import HostsRequest
+    from offbeat.deploy.remote.variables import parse_variables
 
     if has_address(words):
         raise ConfigError(
@@ -152,6 +163,9 @@ def make_timing_request(
         grace_s=None,
         forwarded={},
         is_unchanged=ddp is not None,
+        include=include or (),
+        exclude=exclude or (),
+        variables=parse_variables(env or ()),
     )
 
 
@@ -206,6 +220,8 @@ def _print_rates(device: str, ranks: int) -> None:
     from offbeat.deploy.remote.measuring import RATES_PREFIX
 
     rates = measure_rates(ranks) | ({} if device == "cpu" else measure_gpu_rates(device))
+    if device == "cuda" and (bandwidth := measure_nccl(ranks)) is not None:
+        rates[NCCL] = bandwidth
     print(RATES_PREFIX + json.dumps(rates))
 
 

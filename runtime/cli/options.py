@@ -32,3 +32,16 @@ Folder = Annotated[
     Path, typer.Option("--keys", envvar="OFFBEAT_KEYS", help="The folder of the keys.")
 ]
 Name = Annotated[str, typer.Argument(help="The node's name.")]
+
+Include = Annotated[
+    list[str] | None,
+    typer.Option(help="With --hosts, also copy this path or pattern. It may be repeated."),
+]
+Exclude = Annotated[
+    list[str] | None,
+    typer.Option(help="With --hosts, do not copy what matches this line of a .gitignore."),
+]
+Env = Annotated[
+    list[str] | None,
+    typer.Option(help="With --hosts, give all workers this variable: NAME or NAME=VALUE."),
+]

@@ -197,6 +197,7 @@ def test_it_times_micro_batches_without_warm_up_and_evaluations(calibrate):
     run.check_end(0)
     fleet = read_fleet(run, [0.11, 0.31])
     assert fleet.bandwidth == fleet.rates.gloo
+    assert "3 parameters were frozen" in run.output
     started = {"model.pt", "started-0-of-2", "started-1-of-2"}
     assert set(os.listdir(run.project / "notes")) == started
     words = shlex.split(run.output.splitlines()[-1])
@@ -275,6 +276,20 @@ def test_an_earlier_calibration_is_kept_without_overwrite(calibrate, tmp_path):
     run.check_end(2)
     assert "--overwrite" in run.output
     assert earlier.read_text() == "# Measured by offbeat calibrate\n"
+
+
+@pytest.mark.wide
+def test_it_copies_and_exports_as_launch_does(tmp_path):
+    checks = "assert os.path.exists('.root') and not os.path.exists('big.txt')\n"
+    checks += "assert os.environ['STAGE'] == 'two'\n"
+    (tmp_path / "train.py").write_text(f"import os\n{checks}{SCRIPT}")
+    for name in ".root", "big.txt":
+        (tmp_path / name).touch()
+    words = ["--script", "train.py", "--hosts", "localhost", "--seconds", "2"]
+    words += ["--include", ".root", "--exclude", "big.txt", "--env", "STAGE=two"]
+    words += ["--", "trains", "{out}", "{out}", "{seed}", "a b", "{x}"]
+    subprocess.run(command("calibrate", *words), cwd=tmp_path, check=True)
+    assert parse_fleet(str(tmp_path / "fleet.toml")).parameters == 12
 
 
 @pytest.mark.wide

@@ -138,3 +138,27 @@ def test_every_rate_of_a_gpu_is_measured(name, monkeypatch):
     measured = rates.measure_gpu_rates(name)
     assert measured.keys() == {key for key in vars(Rates()) if key.startswith("gpu")}
     assert vars(Rates(**measured)).items() >= measured.items()
+
+
+@pytest.mark.parametrize(
+    ("device", "measured", "bandwidth"),
+    [("cpu", {}, 1e9), ("cuda", {"nccl": 8e10}, 8e10), ("cuda", {}, 1e10)],
+)
+def test_the_slots_of_a_host_are_joined_by_the_back_end_of_ddp(device, measured, bandwidth):
+    machine = summarize_machine("a", [ModelOpened(100, device), *list_entries([1] * 10)[1:]])
+    host_rates = [{"gloo": 1e9} | measured]
+    table, notes = build_fleet_table({"a": machine, "b": machine}, {"h": 2}, {}, host_rates)
+    assert (table["bandwidth"], table["rates"]) == (bandwidth, {"gloo": 1e9})
+    assert any("assumed" in note for note in notes) == (bandwidth == 1e10)
+
+
+def test_nccl_has_the_rate_of_the_bytes_that_a_ring_sends(monkeypatch):
+    times_s, zeros = [0.0], torch.zeros
+    monkeypatch.setattr(rates, "ENTRIES", 1000)
+    monkeypatch.setattr(rates, "time", SimpleNamespace(perf_counter=lambda: sum(times_s)))
+    monkeypatch.setattr(torch, "zeros", lambda count, device: zeros(count))
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: 8)
+    monkeypatch.setattr("torch.cuda.nccl.is_available", lambda tensors: True)
+    monkeypatch.setattr("torch.cuda.nccl.all_reduce", lambda tensors: times_s.append(2.0))
+    assert rates.measure_nccl(4) == 1.5 * 4000 / 2.0
+    assert rates.measure_nccl(1) is None

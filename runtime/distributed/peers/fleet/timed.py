@@ -32,10 +32,11 @@ POLL_S = 0.02
 
 
 class ModelOpened(msgspec.Struct, tag=True):
-    """The shares that follow train a model with so many trainable parameters."""
+    """The shares that follow train a model with so many trainable and frozen parameters."""
 
     parameters: int
     device: str
+    frozen: int = 0
 
 
 class ShareTimed(msgspec.Struct, tag=True):
@@ -151,7 +152,9 @@ def make_timer(
     if launch.process_index:
         return None
     device, recorder = setup.parameters.device, _get_recorder()
-    model = ModelOpened(sum(p.numel() for p in setup.parameters.trainable.values()), device.type)
+    trainable = sum(p.numel() for p in setup.parameters.trainable.values())
+    frozen = sum(p.numel() for p in setup.parameters.module.parameters() if not p.requires_grad)
+    model = ModelOpened(trainable, device.type, frozen)
 
     def wait_for_device() -> None:
         if device.type == "mps":  # it has no streams
