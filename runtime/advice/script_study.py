@@ -234,7 +234,27 @@ def choose_methods(
     is_quantised = _gains_by_int4(fleet, summary, is_encrypted=True)  # as launch sends
     accumulates = sum(worker["batches"] for worker in workers) >= 1.5 * summary["gradients"]
     can_divide = not summary["resize_obstacle"] if is_unchanged else accumulates
-    balances = can_divide and has_unequal_workers(fleet)
+    choices = list_methods(
+        is_unchanged=is_unchanged,
+        is_quantised=is_quantised,
+        balances=can_divide and has_unequal_workers(fleet),
+        has_own_data=summary["has_own_data"],
+        local_steps=_choose_local_steps(summary, is_quantised),
+        further=further,
+    )
+    return choices | (HOOKS if has_slow_links else {})
+
+
+def list_methods(
+    *,
+    is_unchanged: bool,
+    is_quantised: bool,
+    balances: bool,
+    has_own_data: bool,
+    local_steps: int,
+    further: Sequence[str],
+) -> dict[str, Choice]:
+    """Return DDP, offbeat's methods with these settings, and the ``further`` ones, by label."""
     resizes = balances and is_unchanged  # there, every method waits for a straggler's steps
 
     def add_options(name: str, *further: str) -> str:
@@ -242,7 +262,7 @@ def choose_methods(
         return f"{name}({', '.join(options)})" if options else name
 
     overlap = ["overlap=true"] if is_quantised else []
-    weights = ["weights=equal"] if summary["has_own_data"] else []
+    weights = ["weights=equal"] if has_own_data else []
     diloco = add_options("async-diloco", *weights)
     choices = DDP | {
         "all-reduce": Choice(add_options("allreduce"), balances),
@@ -250,7 +270,7 @@ def choose_methods(
         "AsGrad": Choice(add_options("asgrad"), balances),
         "delayed Nesterov": Choice(add_options("delayed-nesterov-auto"), resizes),
         "MoTEF": Choice("motef-pairs", balances),
-        "async DiLoCo": Choice(diloco, resizes, _choose_local_steps(summary, is_quantised)),
+        "async DiLoCo": Choice(diloco, resizes, local_steps),
     }
     if is_quantised:  # int4 stays, since two bits lose more with Muon and with skewed classes
         choices["2-bit all-reduce"] = Choice("allreduce(compressor=rotated2)", balances)
@@ -258,7 +278,7 @@ def choose_methods(
         choices["2-bit async all-reduce"] = Choice("async-allreduce(compressor=rotated2)", balances)
     if is_unchanged:
         del choices["async all-reduce"]
-    if summary["has_own_data"]:  # which may or may not be alike
+    if has_own_data:  # which may or may not be alike
         corrected = add_options("delayed-nesterov-auto", "correct_drift=true")
         choices["corrected Nesterov"] = Choice(corrected, balances)
     for text in further:
@@ -270,7 +290,7 @@ def choose_methods(
         choices[f"{label} as given" if label in choices else label] = Choice(
             text, balances and can_balance
         )
-    return choices | (HOOKS if has_slow_links else {})
+    return choices
 
 
 def _gains_by_int4(fleet: Fleet, summary: Table, is_encrypted: bool) -> bool:
