@@ -87,6 +87,8 @@ LAYERS = (
     "deploy/",
     "runtime/cli/launch.py",
     "runtime/cli/calibrate.py",
+    "runtime/cli/advise_hosts.py",
+    "runtime/cli/advise.py",
     "runtime/cli/commands.py",
     "runtime/cli/start.py",
 )

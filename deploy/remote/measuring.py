@@ -39,7 +39,12 @@ from offbeat.deploy.remote.request import HostsRequest
 from offbeat.deploy.remote.unchanged import SETTLE_S, find_cause
 from offbeat.deploy.remote.variables import write_wrapper_call
 from offbeat.runtime.calibration.script_fleet import MachineTimes, summarize_machine
-from offbeat.runtime.distributed.peers.fleet.timed import ScriptEnded, TimingEntry, read_entries
+from offbeat.runtime.distributed.peers.fleet.timed import (
+    TIMING_FILE,
+    ScriptEnded,
+    TimingEntry,
+    read_entries,
+)
 from offbeat.runtime.network.hosts import Hosts
 
 __all__: list[str] = []
@@ -166,6 +171,7 @@ class TemporaryDriver(HostsDriver):
 
     def _fetch_entries(self, node: str) -> list[TimingEntry]:
         folder = self._recipe / "records" / node
+        (folder / TIMING_FILE).unlink(missing_ok=True)  # that of an earlier run
         self.launcher.fetch("records", node, folder)
         return read_entries(folder)
 

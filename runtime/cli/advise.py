@@ -9,6 +9,8 @@ from offbeat.core.errors import ConfigError
 from offbeat.runtime.advice import advise as advising
 from offbeat.runtime.advice.result import Advice
 from offbeat.runtime.api.shown import ProgressBar, build_table
+from offbeat.runtime.cli.calibrate import make_timing_request
+from offbeat.runtime.cli.options import Env, Exclude, Include
 from offbeat.runtime.cli.runs import INTERRUPTED, console, print_plain
 from offbeat.runtime.cli.threads import release_torch_threads
 from offbeat.runtime.experiment.overrides import apply_overrides
@@ -21,13 +23,13 @@ ARGUMENTS = {"minutes", "folder", "progress", "device", "on_safe_answer", "on_tr
 def advise(
     context: typer.Context,
     task: Annotated[
-        str,
+        str | None,
         typer.Argument(
             help="A file such as model.py, whose make() returns (model, loss, dataset); another "
             "task; an experiment file; or a count of parameters, such as 7B. With --ddp or "
             "--script, leave it out."
         ),
-    ],
+    ] = None,
     fleet: Annotated[
         str | None,
         typer.Argument(
@@ -120,6 +122,13 @@ def advise(
             "repeated.",
         ),
     ] = None,
+    hosts: Annotated[
+        str | None,
+        typer.Option(help="In place of a fleet, time the script on these machines: gpu1,gpu2."),
+    ] = None,
+    include: Include = None,
+    exclude: Exclude = None,
+    env: Env = None,
     arguments: Annotated[
         list[str] | None,
         typer.Argument(
@@ -130,6 +139,19 @@ def advise(
 ) -> None:
     """Find the method and settings that train your model soonest on your cluster."""
     release_torch_threads()
+    if hosts is not None or include or exclude or env:
+        from offbeat.runtime.cli.advise_hosts import advise_hosts
+
+        # The parser takes the script's first arguments for the task and the fleet.
+        words = [word for word in (task, fleet, *(arguments or ())) if word is not None]
+        on_hosts = make_timing_request(script, ddp, hosts, words, include, exclude, env)
+        advise_hosts(on_hosts, context)
+        return
+    if task is None:
+        raise ConfigError(
+            'say what to advise on: a script with a fleet ("8 50ms" --ddp train.py) or with its '
+            "machines (--hosts gpu1,gpu2 --ddp train.py), or a model and a fleet."
+        )
     if ddp is not None and script is not None:
         raise ConfigError(
             "--ddp is for an unchanged script, and --script for a ported one. Keep one."

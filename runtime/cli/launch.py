@@ -203,6 +203,12 @@ def launch(
     time_batches: Annotated[
         float | None, typer.Option(help="For calibrate, time them alone so long.", hidden=True)
     ] = None,
+    race_steps: Annotated[
+        int, typer.Option(help="For advise, time so many steps of the method instead.", hidden=True)
+    ] = 0,
+    ported: Annotated[
+        bool, typer.Option(help="For advise, --ddp has DistributedOptimizer.", hidden=True)
+    ] = False,
 ) -> None:
     """Run a training script as one machine of a run, or on a whole fleet of machines."""
     if ddp is None:
@@ -355,7 +361,7 @@ def launch(
         if time_batches is not None:
             from offbeat.runtime.launch.timing import time_script
 
-            raise typer.Exit(time_script(words, settings, listed, time_batches))
+            raise typer.Exit(time_script(words, settings, listed, time_batches, race_steps, ported))
         raise typer.Exit(Supervisor(words, settings, restarts, start_method).run())
     if ddp is not None:
         raise ConfigError(

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 def find_backend() -> "type[StoreBackend | PeerBackend]":
     """Return the class of the back end."""
-    if read_launch_settings() is None:
+    if (launch := read_launch_settings()) is None or launch.is_ported_ddp:
         return StoreBackend
     from offbeat.runtime.distributed.peers.backend import PeerBackend  # it imports ZeroMQ
 
@@ -22,6 +22,7 @@ def find_backend() -> "type[StoreBackend | PeerBackend]":
 
 def choose_method(script: MethodArguments, nodes: int, has_optimizer: bool) -> ChosenMethod:
     """Return the script's arguments unless its launcher replaces some, and the changes."""
-    if (launch := read_launch_settings()) is None or launch.is_unchanged:
+    launch = read_launch_settings()
+    if launch is None or (launch.is_unchanged and not launch.is_ported_ddp):
         return ChosenMethod(script, notes=[], dropped=[])
     return apply_launch_options(launch, script, nodes, has_optimizer)

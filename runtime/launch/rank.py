@@ -76,9 +76,11 @@ def main() -> None:
         EarlyVariables(preloaded, Path(launch.scratch), rank).watch()
     watch_files([launch.scratch, launch.emulation])
     if launch.timing is not None:
+        from offbeat.runtime.distributed.peers.fleet.timed import record_race
         from offbeat.runtime.launch.timing_guards import guard_timed_script
 
         guard_timed_script(launch)
+        record_race(launch)
     try:
         run_script(refusing_unported(launch) if unchanged is None else unchanged.running())
     except Exception as error:

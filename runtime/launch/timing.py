@@ -3,6 +3,8 @@
 The script sees the rank and the world size of the real run, but takes only local steps. So no time
 includes a transfer or a wait for a straggler, and a large model needs no fast link. A ported script
 runs alone. An unchanged one stays connected to the other machines, for its own collectives.
+
+In a race of ``offbeat advise --hosts``, all machines train together with their method instead.
 """
 
 import os
@@ -51,21 +53,33 @@ class TimingSupervisor(Supervisor):
         kill_descendants()
 
 
-def time_script(words: Sequence[str], launch: LaunchSettings, hosts: Hosts, seconds: float) -> int:
-    """Time the script in ``words`` as the machine of ``launch``, and return the exit code."""
+def time_script(
+    words: Sequence[str],
+    launch: LaunchSettings,
+    hosts: Hosts,
+    seconds: float,
+    race_steps: int = 0,
+    is_ported: bool = False,
+) -> int:
+    """Time the script in ``words`` as the machine of ``launch``, and return the exit code.
+
+    ``TimingSettings`` describes the last three arguments.
+    """
     names_by_host = [[node.name for node in host.nodes()] for host in hosts.hosts]
     on_host = next(names for names in names_by_host if launch.name in names)
-    neighbours = [name for name in on_host if name != launch.name and not launch.is_unchanged]
+    is_alone = not (launch.is_unchanged or race_steps)
+    neighbours = [name for name in on_host if name != launch.name and is_alone]
+    place = launch.first_rank, launch.world_size
     timed = replace(
         launch,
         hang_timeout_s=HANG_TIMEOUT_S,
         save_every_s=0.0,
-        algorithm=LOCAL_METHOD,
-        local_steps=LOCAL_STEPS,
-        balance=NO_BALANCE,
-        timing=TimingSettings(seconds, launch.first_rank, launch.world_size, neighbours),
+        min_replicas=len(launch.names),
+        timing=TimingSettings(seconds, *place, neighbours, race_steps, is_ported),
     )
-    if not launch.is_unchanged:
+    if not race_steps:
+        timed = replace(timed, algorithm=LOCAL_METHOD, local_steps=LOCAL_STEPS, balance=NO_BALANCE)
+    if is_alone:
         timed = replace(
             timed,
             names=[launch.name],

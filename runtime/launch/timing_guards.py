@@ -1,4 +1,4 @@
-"""Ends a script under ``offbeat calibrate`` before it changes the user's files.
+"""Ends a script that is being timed before it changes the user's files.
 
 The script works in a copy of its files, but an absolute path may lead to a real run's checkpoints.
 The guard sees Python's file operations, ``torch.save`` and safetensors. It cannot see the writes of
@@ -120,7 +120,7 @@ def guard_timed_script(launch: LaunchSettings) -> None:
 
     def refuse_write(path: Path) -> None:
         reason = (
-            f"it was about to change {path}, and calibrate leaves the hosts' files as they are. "
+            f"it was about to change {path}, and a timed run leaves the hosts' files alone. "
             "Give the script a relative path for its outputs, or one with {out}."
         )
         end_early(launch, reason, script_pid)

@@ -41,6 +41,7 @@ from offbeat.runtime.launch.script_log import log_failure
 from offbeat.runtime.network.transport.keys import loopback
 from offbeat.runtime.run.printed_metrics import MetricReader
 from offbeat.runtime.unchanged.patch import get_script, take_over
+from offbeat.runtime.unchanged.records import ScriptRecords
 
 COURIER_KEY, MASTER_KEY = "offbeat/courier", "offbeat/master"  # in the machine's store
 WAIT = timedelta(days=1)  # for the machine's first process, which has its own limit
@@ -66,7 +67,9 @@ class UnchangedProcess:
         if launch.has_driver:
             journal.open(Path(launch.scratch), launch.process_index)
         atexit.register(self._finish)  # first, so that it follows the script's own handlers
-        self._records = take_over(launch).takeover.records
+        self._records = (
+            ScriptRecords(launch) if launch.is_ported_ddp else take_over(launch).takeover.records
+        )
         self._patch_torch()
         if launch.metric and not self._rank:
             self._reader = MetricReader(launch.metric, self._records.add_evaluation)
@@ -186,6 +189,8 @@ class UnchangedProcess:
             raise
 
     def _end_training(self) -> None:
+        if self._launch.is_ported_ddp:
+            return
         script = get_script()
         if script.has_backward and not journal.has_trained and not script.takeover.is_ddp:
             raise ConfigError(

@@ -332,7 +332,7 @@ class UnchangedScript:
         self._steps += 1
         records.has_own_model = training.has_own_models
         training.end_step()
-        is_timed = self.takeover.launch is not None and self.takeover.launch.timing is not None
+        is_timed = self.takeover.launch is not None and self.takeover.launch.is_calibrated
         takes_means = training.has_own_buffers and not is_timed
         if takes_means or self._resizer is not None:
             is_new_pass = epochs.follow_step(self.loaders.training)

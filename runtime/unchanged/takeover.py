@@ -90,7 +90,7 @@ class Takeover:
 
     def make_refusal(self, problem: str, method: str) -> ConfigError:
         """Return the error for a script that needs another ``method``."""
-        if self.launch is not None and self.launch.timing is not None:
+        if self.launch is not None and self.launch.is_calibrated:
             return ConfigError(
                 f"calibrate cannot time the script's steps alone, because {problem}. Describe the "
                 f'fleet yourself, as in "4 50ms bandwidth=1Gbit/s", and train with {method}.'

@@ -13,12 +13,12 @@ read_state() {  # sets state to running, closed (after its training), dead, or t
     $find_it
     if [ -z "\$pid" ]; then
         state=\$(cat "$1.exit" 2>/dev/null)
-{% if plan.is_unchanged %}
-    elif [ -e "$1.done" ]; then  # offbeat calibrate has timed it
-{% else %}
-    elif [ "run-$1/summary.json" -nt "$1.code" ]; then
-{% endif %}
+    elif [ -e "$1.done" ]; then  # offbeat calibrate or advise has timed it
         state=closed
+{% if not plan.is_unchanged %}
+    elif [ "run-$1/summary.json" -nt "$1.code" ]; then
+        state=closed
+{% endif %}
     else
         state=running
     fi

@@ -47,7 +47,7 @@ class PeerBackend:
     def __init__(self, context: ReplicaContext) -> None:
         launch = _read_launch()
         context.connection.pacer = make_pacer(launch, context.setup)
-        if launch.timing is not None:
+        if launch.is_calibrated:
             context.connection.pacer = make_timer(launch, context.setup, read_collective_s)
         open_journal(launch, context.setup)
         self._launch = launch

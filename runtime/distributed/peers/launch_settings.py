@@ -18,19 +18,24 @@ DEFAULT_METHOD = "allreduce"  # of an unchanged script
 
 
 class TimingSettings(msgspec.Struct, frozen=True):
-    """Has a machine train alone and time its batches, for ``offbeat calibrate --script``.
+    """Has a machine time its script, for ``offbeat calibrate --hosts`` and ``advise --hosts``.
 
     Attributes:
         seconds: How long the batches are timed, after a warm-up of at least as many.
         first_rank: What ``offbeat.get_rank`` would return in the real run.
         world_size: The same for ``offbeat.get_world_size``. Batch sizes may depend on it.
         neighbours: The other machines on this host, which compete for its cores.
+        race_steps: If not 0, the machines train together with their method, and time at least so
+            many whole steps. Otherwise each times its own batches, without any transfer.
+        is_ported: Whether a script that starts as under torchrun has a ``DistributedOptimizer``.
     """
 
     seconds: float
     first_rank: int
     world_size: int
     neighbours: list[str]
+    race_steps: int = 0
+    is_ported: bool = False
 
 
 class LaunchSettings(msgspec.Struct, frozen=True):
@@ -84,6 +89,16 @@ class LaunchSettings(msgspec.Struct, frozen=True):
     def uses_own_backend(self) -> bool:
         """Whether an unchanged script's own back end connects the machines, such as NCCL."""
         return is_torch_ddp(self.algorithm) and not self.emulation
+
+    @property
+    def is_calibrated(self) -> bool:
+        """Whether the machine takes only local steps, to time its batches."""
+        return self.timing is not None and not self.timing.race_steps
+
+    @property
+    def is_ported_ddp(self) -> bool:
+        """Whether a ported script runs with "ddp" on its own back end, as under torchrun."""
+        return self.timing is not None and self.timing.is_ported
 
     @property
     def script_place(self) -> tuple[int, int]:

@@ -148,6 +148,7 @@ class Journal:
         deadline_s: When the time ends that a study has given the run.
         on_weights: In a study, it receives the model's size, a checksum of its weights, and
             whether training begins with these.
+        on_status: In a race on hosts, it receives each status of this process.
         read_weights: Returns that size and that checksum, in the run's first process.
     """
 
@@ -158,6 +159,7 @@ class Journal:
         self.has_trained = False
         self.deadline_s = math.inf
         self.on_weights: Callable[[int, int, bool], None] | None = None
+        self.on_status: Callable[[RankStatus], None] | None = None
         self.read_weights: Callable[[], tuple[int, int]] | None = None
 
     def open(self, folder: Path, rank: int = 0) -> None:
@@ -198,6 +200,8 @@ class Journal:
 
     def note_status(self, status: "RankStatus") -> None:
         """Note how far this process is."""
+        if self.on_status is not None:
+            self.on_status(status)
         if self._folder is not None:
             counters = {name: getattr(status, name) for name in COUNTERS}
             counters["bytes"] = status.bytes_sent

@@ -1,4 +1,4 @@
-"""Records the batches of a machine under ``offbeat calibrate --hosts``, and ends its script.
+"""Records a machine's batches for ``calibrate --hosts``, or its steps for ``advise --hosts``.
 
 The earlier half of the shares is the warm-up. So the longer a script compiles or fills its caches,
 the longer it runs. The script is then ended without its exit handlers, which might save a model.
@@ -8,7 +8,7 @@ import json
 import os
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import cache, partial
 from pathlib import Path
@@ -19,8 +19,10 @@ import psutil
 import torch
 
 from offbeat.runtime.distributed.batch_timer import BatchTimer, ShareTime, UnchangedTimer
+from offbeat.runtime.distributed.comm.status import RankStatus
 from offbeat.runtime.distributed.comm.transport import wait_for_stream
 from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings
+from offbeat.runtime.distributed.reporting.journal import journal
 from offbeat.runtime.distributed.settings import Setup
 
 TIMING_FILE = "timing.jsonl"  # in the machine's run folder
@@ -51,7 +53,15 @@ class ScriptEnded(msgspec.Struct, tag=True):
     reason: str
 
 
-TimingEntry = ModelOpened | ShareTimed | ScriptEnded
+class StepEnded(msgspec.Struct, tag=True):
+    """In a race, the run has reached a ``step``, and this machine has taken so many ``batches``."""
+
+    step: int
+    batches: int
+    time_s: float
+
+
+TimingEntry = ModelOpened | ShareTimed | ScriptEnded | StepEnded
 
 
 def write_entry(launch: LaunchSettings, entry: TimingEntry) -> None:
@@ -166,3 +176,39 @@ def make_timer(
     if launch.is_unchanged:
         return UnchangedTimer(before_share, after_share, wait_for_device, read_collective_s)
     return BatchTimer(before_share, after_share, wait_for_device)
+
+
+def select_timed_steps(ends: Sequence[StepEnded]) -> Sequence[StepEnded]:
+    """Return the later half, which begins with the end of the warm-up's last step."""
+    return ends[max(len(ends) - 1, 0) // 2 :]
+
+
+class StepRecorder:
+    """Writes when the steps of a race end. The script goes on until the command stops it."""
+
+    def __init__(self, launch: LaunchSettings) -> None:
+        self._launch = launch
+        self._ends: list[StepEnded] = []
+        self._is_done = False
+
+    def note_status(self, status: RankStatus) -> None:
+        """Record a status that has a new step, and mark the machine once it has enough."""
+        launch, timing = self._launch, self._launch.timing
+        assert timing is not None
+        is_new = not self._ends or status.run_step > self._ends[-1].step
+        if self._is_done or not (status.steps and is_new):
+            return
+        self._ends.append(StepEnded(status.run_step, status.batches, time.perf_counter()))
+        write_entry(launch, self._ends[-1])
+        first, last = select_timed_steps(self._ends)[0], self._ends[-1]
+        steps = last.step - first.step
+        is_long = last.time_s - first.time_s >= timing.seconds or steps >= MAX_TIMED_SHARES
+        if is_long and steps >= timing.race_steps:
+            self._is_done = True
+            get_marker(launch, launch.name, DONE).touch()
+
+
+def record_race(launch: LaunchSettings) -> None:
+    """Have a machine's first process record its steps, if it is in a race."""
+    if not (launch.is_calibrated or launch.process_index):
+        journal.on_status = StepRecorder(launch).note_status
