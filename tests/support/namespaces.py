@@ -118,10 +118,12 @@ class Host(Namespace):
         ]
         return counter["counter"]
 
-    def limit(self, rate):
+    def limit(self, rate, burst="32kbit"):
         """Limit each direction to ``rate``."""
         for place, device in ((self, "eth0"), (self._switch, self._port)):
-            words = f"tc qdisc replace dev {device} root tbf rate {rate} burst 32kbit latency 400ms"
+            words = (
+                f"tc qdisc replace dev {device} root tbf rate {rate} burst {burst} latency 400ms"
+            )
             place.run(*words.split())
 
     @property
