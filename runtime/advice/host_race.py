@@ -10,8 +10,7 @@ from time import monotonic
 
 from offbeat.algorithms.base import ALGORITHMS
 from offbeat.core.errors import ComputeError, ConfigError
-from offbeat.runtime.advice.candidates import MIN_LOCAL_STEPS
-from offbeat.runtime.advice.script_study import DDP, HOOKS, Choice, list_methods
+from offbeat.runtime.advice.script_study import DDP, HOOKS, MIN_LOCAL_STEPS, Choice, list_methods
 from offbeat.runtime.calibration.step_times import StepTime, summarize_steps
 from offbeat.runtime.distributed.peers.fleet.timed import TimingEntry
 from offbeat.runtime.distributed.peers.launch_settings import NO_BALANCE
