@@ -132,6 +132,7 @@ class HostRace:
         methods = list_methods(
             is_unchanged=self.is_unchanged,
             is_quantised=best.algorithm == INT4.algorithm,
+            is_uneven=best.is_balanced,
             balances=best.is_balanced,
             has_own_data=False,  # which changes a method's loss, but hardly its speed
             local_steps=MIN_LOCAL_STEPS,

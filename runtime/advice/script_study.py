@@ -237,6 +237,7 @@ def choose_methods(
     choices = list_methods(
         is_unchanged=is_unchanged,
         is_quantised=is_quantised,
+        is_uneven=has_unequal_workers(fleet),
         balances=can_divide and has_unequal_workers(fleet),
         has_own_data=summary["has_own_data"],
         local_steps=_choose_local_steps(summary, is_quantised),
@@ -249,6 +250,7 @@ def list_methods(
     *,
     is_unchanged: bool,
     is_quantised: bool,
+    is_uneven: bool,
     balances: bool,
     has_own_data: bool,
     local_steps: int,
@@ -274,7 +276,7 @@ def list_methods(
     }
     if is_quantised:  # int4 stays, since two bits lose more with Muon and with skewed classes
         choices["2-bit all-reduce"] = Choice("allreduce(compressor=rotated2)", balances)
-    if is_quantised and has_unequal_workers(fleet) and not is_unchanged:
+    if is_quantised and is_uneven and not is_unchanged:
         choices["2-bit async all-reduce"] = Choice("async-allreduce(compressor=rotated2)", balances)
     if is_unchanged:
         del choices["async all-reduce"]
