@@ -8,6 +8,7 @@ import multiprocessing
 import os
 import signal
 from functools import cache, partial
+from multiprocessing import forkserver
 from multiprocessing.util import Finalize
 from types import FrameType
 from typing import Any
@@ -25,6 +26,9 @@ def _protect_workers_of(pid: int) -> None:
     is_exiting = multiprocessing.RawValue("b", False)
     # At exit, multiprocessing calls this, sends the workers SIGTERM, and waits for them.
     Finalize(None, setattr, (is_exiting, "value", True), exitpriority=0)
+    # Python starts workers from a fork server by default, and they end when that does.
+    preloaded = forkserver._forkserver._preload_modules  # type: ignore[attr-defined]
+    forkserver.set_forkserver_preload(["offbeat.core.fork_server_preload", *preloaded])
     call_in_loader_workers(partial(_defer_sigterm, is_exiting))
 
 

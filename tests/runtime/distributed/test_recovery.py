@@ -155,7 +155,7 @@ def test_after_any_faults_all_machines_have_equal_states(machines, seed):
 # -- Progress ------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("context", ["fork", "spawn"])
+@pytest.mark.parametrize("context", ["fork", "spawn", "forkserver"])
 def test_sigterm_to_every_process_saves_the_step_and_a_finished_run_stays_finished(
     machines, context
 ):
