@@ -16,7 +16,7 @@ from common import RESULTS, SAVE, save_rows, where
 
 import offbeat
 from offbeat.runtime.advice import script_study
-from offbeat.runtime.cli.advise_script import STUDY_FILE
+from offbeat.runtime.advice.script_race import STUDY_FILE
 from offbeat.runtime.report.race_verdict import get_recorded, is_hook, name_entrant
 from offbeat.runtime.run.loop_folder import TRAINING_LOOP
 from offbeat.runtime.studies.race import LENGTH, Entrant, Race

@@ -5,43 +5,41 @@ parameters on eight GPUs, of which two are four times slower. Nothing is trained
 """
 
 import argparse
-import math
-import tempfile
-from contextlib import closing
-from pathlib import Path
 
 from common import SAVE, ResultsTable
 
+from offbeat.runtime.advice.script_study import Choice
 from offbeat.runtime.advice.timing import time_batch
-from offbeat.runtime.advice.trials import Trials
-from offbeat.runtime.advice.workload import REFERENCE, Setting, Workload
-from offbeat.runtime.studies.lines import CellsFile
+from offbeat.runtime.experiment.exchange_paths import Deployment
+from offbeat.workers.fleet.fleet import Fleet
 
 FLEET = "8 200ms stragglers=2x4"
 GIGABITS_PER_S = 1, 2, 8, 25, 400
-SETTINGS = [
-    Setting("`allreduce` with `balance`", "allreduce", 1, "micro-batches"),
-    Setting("the same with `int4`", "allreduce(compressor=int4)", 1, "micro-batches"),
-    Setting("`async-allreduce`", "async-allreduce"),
-    Setting("with `int4`", "async-allreduce(compressor=int4)"),
-    Setting("with `int4` under `launch`", "async-allreduce(compressor=int4)", is_launched=True),
-]
+GPUS = Deployment(125_000_000, has_gpu=True)
+DIVIDED = GPUS._replace(accumulate=4)
+SETTINGS = {
+    "`allreduce` with `balance`": (Choice("allreduce", True), DIVIDED),
+    "the same with `int4`": (Choice("allreduce(compressor=int4)", True), DIVIDED),
+    "`async-allreduce`": (Choice("async-allreduce"), GPUS),
+    "with `int4`": (Choice("async-allreduce(compressor=int4)"), GPUS),
+    "with `int4` under `launch`": (
+        Choice("async-allreduce(compressor=int4)"),
+        GPUS._replace(is_launched=True),
+    ),
+}
 
 
 def predict_speeds(gigabits_per_s: int) -> list[float]:
-    workload = Workload({"task": "125M", "fleet": f"{FLEET} bandwidth={gigabits_per_s}Gbit/s"})
-    workload.has_gpus = True
-    with tempfile.TemporaryDirectory() as folder, closing(CellsFile(Path(folder))) as file:
-        trials = Trials(workload, file, math.inf, lambda share, label: None)
-        ddp_s = time_batch(trials, REFERENCE)
-        return [ddp_s / time_batch(trials, setting) for setting in SETTINGS]
+    fleet = Fleet.parse(f"{FLEET} bandwidth={gigabits_per_s}Gbit/s")
+    ddp_s = time_batch(fleet, Choice("allreduce"), GPUS)
+    return [ddp_s / time_batch(fleet, *setting) for setting in SETTINGS.values()]
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--save", **SAVE)
     args = parser.parse_args()
-    table = ResultsTable("Link", *(setting.name for setting in SETTINGS))
+    table = ResultsTable("Link", *SETTINGS)
     for rate in GIGABITS_PER_S:
         table.add_row(f"{rate} Gbit/s", *(f"{speed:.2f}" for speed in predict_speeds(rate)))
     if args.save:

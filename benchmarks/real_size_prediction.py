@@ -6,10 +6,7 @@ machine. Nothing is fitted to the race. Run it on the race's machine, while that
 """
 
 import json
-import math
 import os
-import tempfile
-from contextlib import closing
 from pathlib import Path
 from statistics import median
 from typing import Any
@@ -18,11 +15,11 @@ os.environ |= {"OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"}
 
 from common import arguments, finish, print_table, where
 
+from offbeat.runtime.advice.script_study import Choice
 from offbeat.runtime.advice.timing import time_batch
-from offbeat.runtime.advice.trials import Trials
-from offbeat.runtime.advice.workload import REFERENCE, Setting, Workload
 from offbeat.runtime.calibration.rates import measure_rates
-from offbeat.runtime.studies.lines import CellsFile
+from offbeat.runtime.experiment.components import make_fleet
+from offbeat.runtime.experiment.exchange_paths import Deployment
 
 MAX_ERROR = 0.25
 
@@ -55,19 +52,12 @@ def predict_steps(record: Record, rates: dict[str, float]) -> tuple[float, float
         "bandwidth": record["bytes_per_s"],
         "rates": rates,
     }
-    workload = Workload({"task": record["parameters"], "fleet": fleet})
-    workload.accumulate = record["micro_batches"]
     options = record["options"]
-    setting = Setting(
-        record["contender"],
-        record["method"],
-        options.get("local_steps", 1),
-        options.get("balance"),
-        is_launched=record["is_launched"],
-    )
-    with tempfile.TemporaryDirectory() as folder, closing(CellsFile(Path(folder))) as file:
-        trials = Trials(workload, file, math.inf, lambda share, label: None)
-        return time_batch(trials, REFERENCE), time_batch(trials, setting)
+    choice = Choice(record["method"], bool(options.get("balance")), options.get("local_steps", 1))
+    plain = Deployment(record["parameters"], has_gpu=False, accumulate=record["micro_batches"])
+    own = plain._replace(is_launched=record["is_launched"])
+    cluster = make_fleet(fleet)
+    return time_batch(cluster, Choice("allreduce"), plain), time_batch(cluster, choice, own)
 
 
 def main() -> None:

@@ -1,63 +1,45 @@
-"""``offbeat.advise``: recommends a method for a model and a cluster, and writes how to run it.
+"""``offbeat.advise``: the advice for a model or a size, in place of a script.
 
-It has three stages. The first writes an answer at once, so an interrupted call also leaves one.
-
-1. It simulates the timing of the methods that learn like DDP, without training. The fastest is the
-   *safe answer*, which goes to ``safe.toml``.
-2. It runs the model, to check it and to measure the times that were assumed so far. If those
-   change, it repeats stage 1.
-3. It trains the other methods until the budget is spent (``search.py``). The best of all goes to
-   ``winner.toml``, and the whole ranking to ``advice.html``.
-
-The package's docstring lists the candidates. ``advise --script`` is in ``script_study.py``.
+The quick answer needs no training. A model then races as a script, if this machine can train it.
 """
 
-import textwrap
 import traceback
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import closing, contextmanager
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import tomli_w
 
-from offbeat.algorithms.gossip import ALGORITHMS, Gossip
 from offbeat.core.atomic_files import write_atomically
 from offbeat.core.errors import ConfigError, OffbeatError, StorageError
-from offbeat.runtime.advice.candidates import Candidate
-from offbeat.runtime.advice.cluster import DEVICES, has_unequal_workers
-from offbeat.runtime.advice.page import render_page
-from offbeat.runtime.advice.recipe import (
-    format_command,
-    format_loop,
-    format_loop_command,
-    make_relative,
-)
-from offbeat.runtime.advice.result import Advice, choose_for_loop, describe_memory, describe_verdict
-from offbeat.runtime.advice.search import Search
-from offbeat.runtime.advice.timing import complete_fixed_cost, complete_fleet, correct_step_time
-from offbeat.runtime.advice.trials import Trials
-from offbeat.runtime.advice.workload import DIVIDED, Setting, Workload
-from offbeat.runtime.api.shown import ProgressBar, open_progress
+from offbeat.runtime.advice.quick import give_quick_answer
+from offbeat.runtime.advice.result import Advice, Candidate
+from offbeat.runtime.advice.script_race import run_race
+from offbeat.runtime.advice.script_study import Request, make_request
+from offbeat.runtime.advice.workload import Workload
+from offbeat.runtime.emulation.fleets import parse_fleet
 from offbeat.runtime.experiment import files
+from offbeat.runtime.experiment.components import fleet_table
 from offbeat.runtime.experiment.loading import read_toml
-from offbeat.runtime.experiment.method_costs import LARGE_MODEL
-from offbeat.runtime.studies.lines import CellsFile, Table
+from offbeat.runtime.report.race_caveats import list_race_caveats
+from offbeat.runtime.report.race_verdict import (
+    RaceVerdict,
+    format_algorithm,
+    get_recorded,
+    name_entrant,
+    write_script_lines,
+)
+from offbeat.runtime.report.studied import check_minutes
+from offbeat.runtime.studies.lines import Table
+from offbeat.runtime.studies.runner import Progress
 from offbeat.workers.fleet.fleet import Fleet
-from offbeat.workers.tasks import Task, TorchTask
-from offbeat.workers.tasks.torch.device import get_task_device
+from offbeat.workers.tasks import Task
 from offbeat.workers.tasks.torch.task_file import SCRIPT_MODULE
 
 MINUTES = 10.0
 FOLDER = "runs/advice"
-PAGE = "advice.html"
-WINNER = "winner.toml"
-SAFE = "safe.toml"
-COMMENT_WIDTH = 98  # with "# ", a line has 100 characters
-FREE_MICRO_BATCHES = (
-    "Assuming that smaller micro-batches take proportionally less time. If a tiny one takes a "
-    "fifth of a whole step, add fixed_cost=0.2 to the fleet."
-)
 
 
 def advise(
@@ -66,88 +48,115 @@ def advise(
     *,
     minutes: float = MINUTES,
     folder: str | Path = FOLDER,
-    progress: Callable[[float], None] | bool = True,
+    progress: Progress | bool = True,
     device: str | None = None,
-    on_safe_answer: Callable[[Advice], None] | None = None,
-    on_trials: Callable[[], None] | None = None,
+    within: float | None = None,
     **settings: Any,
 ) -> Advice:
-    """Find the method and settings that reach the loss of your DDP run soonest on a cluster.
+    """Find the soonest method that ends as well as your DDP run, on an emulated cluster.
 
-    The methods that learn like DDP are ranked by their speed alone, and the fastest is the safe
-    answer. The budget is then spent on training those that trade samples for time.
+    The task is trained with each method, as ``offbeat advise --script`` trains a script. Without
+    a model, or without the time or the memory for that, the result is the quick answer: the
+    soonest method that takes DDP's own steps.
 
     Args:
         task: The task, as for ``run``; the path of an experiment file; or a count of parameters,
             such as "7B".
-        fleet: The cluster, as for ``run``; by default the file's. Its step time and fixed cost are
-            measured on this machine, unless it has them.
-        minutes: The budget. No trial starts after it is spent. 0 gives only the safe answer.
-        folder: Where the page, the winner's experiment and the trials are written. A call
-            continues from the trials that it has.
-        progress: Whether to show a progress bar, or a function of the share of the budget spent.
-        device: What the advised command trains on, such as "cuda". By default it is the task's
-            GPU, or CUDA if this machine has it or the task is a count, or else the CPU.
-        on_safe_answer: Called with the safe answer, before anything is trained.
-        on_trials: Called before the first trial. It is not called if nothing can be trained.
+        fleet: The cluster, as for ``run``; by default the file's. Its step time is measured on this
+            machine, unless it has one.
+        minutes: The budget of the race. 0 gives only the quick answer.
+        folder: Where the runs and the report are written. A call continues from the runs in it.
+        progress: As for ``study``.
+        device: What the cluster trains on, such as "cuda". By default it is the fleet's, or CUDA if
+            this machine has it or the task is a count, or else the task's.
+        within: The share of DDP's loss by which a method may end worse; by default 0.01.
         **settings: Keys of an experiment: ``optimizer``, ``scheduler``, ``weight_decay``, ``seed``,
-            the ``topology`` of gossip, and the ``stop`` of an all-reduce run. Of ``work``, only the
-            clipping is used.
+            and the ``stop`` of an all-reduce run. Of ``work``, only the clipping is used.
 
     Returns:
-        The verdict, the ranking, and how to run the winner.
+        The verdict, the ranking, and the line that follows the advice.
 
     Raises:
         ConfigError: A setting is invalid, or the model fails.
         StorageError: The folder cannot be written.
     """
-    if isinstance(minutes, bool) or not (isinstance(minutes, int | float) and 0 <= minutes < 1e6):
-        raise ConfigError(f"minutes must be a positive number or 0, not {minutes!r}.")
-    if device not in (None, *DEVICES):
-        raise ConfigError(f"device must be one of {', '.join(DEVICES)}, not {device!r}.")
-    settings = {"fleet": fleet, **settings}
-    overrides = {key: value for key, value in settings.items() if value is not None}
-    folder = Path(folder)
-    with _report_model_errors(), open_progress(progress, "advise") as bar:
-
-        def show_progress(share: float, label: str) -> None:
-            if isinstance(bar, ProgressBar):
-                bar(share, label)
-            elif bar is not None:
-                bar(share)
-
-        workload = Workload(read_settings(task) | overrides)
-        device = _choose_device(workload, device)
-        workload.has_gpus = device not in (None, "cpu")
-        with closing(CellsFile(folder / "trials")) as trials_file:
-            trials = Trials(workload, trials_file, 60 * minutes, show_progress)
-            complete_fleet(trials)
-            search = Search(trials)
-            safe_advice = _write_advice(search, workload, folder / SAFE, device)
-            if on_safe_answer is not None:
-                on_safe_answer(safe_advice)
-
-            if minutes and workload.can_run_model:
-                show_progress(0.0, "checking the model")
-                workload.check_model()
-                has_fleet_changed = _measure_assumed_times(trials)
-                if has_fleet_changed:
-                    search = Search(trials)
-                    _write_advice(search, workload, folder / SAFE, device)
-
-            if minutes:
-                search.run(on_trials)
-    advice = _write_advice(search, workload, folder / WINNER, device)
-    _write_file(advice.page, render_page(advice))
-    return advice
+    given = {key: one for key, one in {"fleet": fleet, **settings}.items() if one is not None}
+    table = read_settings(task) | given
+    quick, request = prepare_advice(table, Path(folder), minutes, device, within)
+    if request is None:
+        return quick
+    result, _ = run_race(request, Path(folder), minutes=minutes, progress=progress)
+    race = result.study.race
+    assert race is not None
+    verdict = RaceVerdict(result.study, race)
+    if not verdict.is_decided:
+        return replace(quick, notes=[verdict.describe(), *quick.notes])
+    entrants = verdict.sort_entrants()
+    ranking = [
+        Candidate(
+            name_entrant(one),
+            format_algorithm(one.axes),
+            one.average("step"),
+            one.average("time_s"),
+        )
+        for one in entrants
+    ]
+    code = "\n".join(write_script_lines(entrants[0].axes, get_recorded(entrants[0])))
+    notes = quick.assumptions + list_race_caveats(verdict)
+    page = result.folder / "report.html"
+    return Advice(
+        verdict.describe(),
+        ranking,
+        verdict.tabulate(),
+        code,
+        quick.fleet,
+        notes,
+        quick.assumptions,
+        page,
+    )
 
 
-def _measure_assumed_times(trials: Trials) -> bool:
-    """Replace the fleet's assumed times by measured ones, and return whether any has changed."""
-    has_changed = correct_step_time(trials)
-    if has_unequal_workers(trials.workload.fleet):  # only then are micro-batches timed
-        has_changed |= complete_fixed_cost(trials)
-    return has_changed
+def prepare_advice(
+    table: Table,
+    folder: Path,
+    minutes: float,
+    device: str | None = None,
+    within: str | float | None = None,
+    tune: Sequence[str] = (),
+    also: Sequence[str] = (),
+) -> tuple[Advice, Request | None]:
+    """Return the quick answer for an experiment's settings, and their race if there can be one."""
+    check_minutes(minutes)
+    with _report_model_errors():
+        workload = Workload(table, device)
+        quick = give_quick_answer(workload)
+        if not (minutes and workload.has_model):
+            return quick, None
+        if not workload.can_train(workload.fleet.workers):
+            quick.notes.append("This machine lacks the memory to train all workers. Try fewer.")
+            return quick, None
+        workload.check_model()
+
+    from offbeat.runtime.advice.model_script import write_script
+
+    fleet_file = folder / "fleet.toml"
+    # A script's batches are whole, and it is charged the fleet's rates.
+    fleet = fleet_table(replace(workload.fleet, fixed_cost=None, costs=None, device=None))
+    job = {"experiment": workload.table, "steps": workload.steps, "clip": workload.clip}
+    try:
+        script, *arguments = write_script(folder / "model", job)
+        write_atomically(fleet_file, tomli_w.dumps({"fleet": fleet}).encode())
+    except OSError as error:
+        raise StorageError(f"{folder}: cannot be written ({error.strerror})") from None
+    try:
+        parse_fleet(str(fleet_file))
+    except ConfigError as error:
+        quick.notes.append(f"The methods cannot race: {error}")
+        return quick, None
+    arguments += ["--lr", "{lr}"] if tune else []
+    length = str(workload.steps)
+    options = workload.device, length, tune, also
+    return quick, make_request(Path(script), arguments, str(fleet_file), *options, within=within)
 
 
 def read_settings(task: object) -> Table:
@@ -185,114 +194,3 @@ def _report_model_errors() -> Iterator[None]:
         raise ConfigError(
             f"the model failed in {places[-1]}: {type(error).__name__}: {error}"
         ) from error
-
-
-def _choose_device(workload: Workload, requested: str | None) -> str | None:
-    """Return the kind of device of the advised command; None for a NumPy task."""
-    import torch
-
-    if not workload.has_model:
-        return requested or "cuda"
-    task = workload.reference.task
-    if not isinstance(task, TorchTask):
-        if requested not in (None, "cpu"):
-            raise ConfigError(f"device: only a torch task can train on {requested}. Remove device.")
-        return None
-    task_device = get_task_device(task).partition(":")[0]
-    if requested == "cpu" and task_device != "cpu":
-        raise ConfigError(
-            f"device: the task is on {task_device}. Remove its device to train on the CPU."
-        )
-    if requested is not None:
-        return requested
-    return "cuda" if task_device == "cpu" and torch.cuda.is_available() else task_device
-
-
-def _write_advice(search: Search, workload: Workload, path: Path, device: str | None) -> Advice:
-    """Write the experiment of the best method so far to ``path``, and return the advice.
-
-    An experiment file cannot shard a model. So if sharding is better, the advised training loop
-    has another candidate than that file.
-    """
-    winner = search.winner
-    loop_winner = choose_for_loop(search)
-    verdict = describe_verdict(search, workload)
-    _write_experiment(path, workload, winner, verdict)
-
-    if loop_winner is not winner or _needs_script(winner.settings[0]):
-        command = format_loop_command(workload.fleet)
-    else:
-        command = format_command(path, workload.fleet, device)
-        if not _can_write_task(workload):
-            command = f"# First add your task to {path.name}.\n{command}"
-
-    return Advice(
-        verdict=verdict,
-        ranking=_rank_candidates(search, loop_winner),
-        reference=search.plain[0],
-        winner=winner,
-        fleet=workload.fleet,
-        notes=_list_notes(workload, loop_winner),
-        page=path.with_name(PAGE),
-        experiment=path,
-        command=command,
-        code=format_loop(
-            workload, loop_winner.settings[0], loop_winner.steps, loop_winner.replicas
-        ),
-    )
-
-
-def _needs_script(setting: Setting) -> bool:
-    """Return whether only a user's script runs ``setting`` in the way that it was timed."""
-    # AsGrad and delayed Nesterov were timed as a script runs them, without a server.
-    is_server_method = not isinstance(ALGORITHMS.parse(setting.algorithm), Gossip)
-    return is_server_method or setting.balance == DIVIDED
-
-
-def _can_write_task(workload: Workload) -> bool:
-    """Return False if the task is a Python object or only a size, which no file can name."""
-    return workload.has_model and isinstance(workload.task, str | Mapping)
-
-
-def _write_experiment(path: Path, workload: Workload, winner: Candidate, verdict: str) -> None:
-    """Write the user's whole job with the winning method, and the verdict as a comment."""
-    table = workload.describe_run(winner.settings[0], winner.steps, workload.seed)
-    comment = "".join(f"# {line}\n" for line in textwrap.wrap(verdict, COMMENT_WIDTH))
-    if _can_write_task(workload):
-        table = {"task": workload.task, **table}
-    else:
-        comment += '# task = "torch:model.py"  # add yours\n'
-    _write_file(path, comment + tomli_w.dumps(files.rewrite_paths(table, make_relative)))
-
-
-def _rank_candidates(search: Search, loop_winner: Candidate) -> list[Candidate]:
-    """Return all candidates: the advised ones first, and then the others by their time."""
-    winner = search.winner
-    sharded = [] if search.merged is None else [search.merged]
-
-    def find_rank(candidate: Candidate) -> tuple[bool, bool, float, float]:
-        return (
-            candidate is not loop_winner,
-            candidate is not winner,
-            candidate.seconds,
-            candidate.batch_s,
-        )
-
-    return sorted([*search.plain, *sharded, *search.launched, *search.rivals], key=find_rank)
-
-
-def _list_notes(workload: Workload, advised: Candidate) -> list[str]:
-    """Return what was assumed, and for a large model the memory of the advised method."""
-    notes = list(workload.notes)
-    if advised.settings[0].balance == DIVIDED and workload.fleet.fixed_cost is None:
-        notes.append(FREE_MICRO_BATCHES)
-    if workload.parameters >= LARGE_MODEL:
-        notes.append(describe_memory(advised, workload))
-    return notes
-
-
-def _write_file(path: Path, text: str) -> None:
-    try:
-        write_atomically(path, text.encode())
-    except OSError as error:
-        raise StorageError(f"{path.parent}: cannot be written ({error.strerror})") from None

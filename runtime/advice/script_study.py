@@ -15,7 +15,6 @@ from typing import NamedTuple
 from offbeat.algorithms.base import ALGORITHMS, is_torch_ddp
 from offbeat.core.errors import ConfigError, suggest_name
 from offbeat.core.registry import FILE_REFERENCE
-from offbeat.runtime.advice.candidates import MAX_LOCAL_STEPS, MIN_LOCAL_STEPS, MIN_ROUNDS
 from offbeat.runtime.advice.cluster import DEVICES, find_equal_speeds, has_unequal_workers
 from offbeat.runtime.advice.script_arguments import (
     parse_candidates,
@@ -42,6 +41,9 @@ from offbeat.workers.fleet.fleet import TRACE_PREFIX, Fleet
 from offbeat.workers.fleet.rates import Rates
 
 INT4_SHARE = 1 / 8  # of the bytes of float32
+MIN_LOCAL_STEPS = 4
+MAX_LOCAL_STEPS = 128
+MIN_ROUNDS = 12  # of local steps in the user's run
 
 
 class Choice(NamedTuple):

@@ -8,16 +8,18 @@ import typer
 from offbeat.core.errors import ConfigError
 from offbeat.runtime.advice import advise as advising
 from offbeat.runtime.advice.result import Advice
-from offbeat.runtime.api.shown import ProgressBar, build_table
+from offbeat.runtime.advice.script_study import make_request
+from offbeat.runtime.api.shown import build_table
+from offbeat.runtime.cli.advise_script import advise_script
 from offbeat.runtime.cli.calibrate import make_timing_request
 from offbeat.runtime.cli.options import Env, Exclude, Include
-from offbeat.runtime.cli.runs import INTERRUPTED, console, print_plain
+from offbeat.runtime.cli.race_summary import MIN_WIDTH
+from offbeat.runtime.cli.runs import console, print_plain
 from offbeat.runtime.cli.threads import release_torch_threads
 from offbeat.runtime.experiment.overrides import apply_overrides
 from offbeat.runtime.launch.modules import find_ddp_script
 
-SHOWN = 5  # the best methods; the page has all
-ARGUMENTS = {"minutes", "folder", "progress", "device", "on_safe_answer", "on_trials"}
+ARGUMENTS = {"minutes", "folder", "progress", "device", "within"}
 
 
 def advise(
@@ -67,7 +69,7 @@ def advise(
     out: Annotated[
         Path,
         typer.Option(
-            help="The output folder. Trials that it has are not repeated. For a script train.py, "
+            help="The output folder. Runs that it has are not repeated. For a script train.py, "
             "the default is runs/train-advice."
         ),
     ] = Path(advising.FOLDER),
@@ -110,16 +112,15 @@ def advise(
         list[str] | None,
         typer.Option(
             metavar="NAME=A,B",
-            help="For a script, the candidates for {NAME} in its arguments, which all methods "
-            "try. Repeat it for several names.",
+            help="The candidates for {NAME} in a script's arguments, or for a model's lr, which "
+            "all methods try. Repeat it for several names.",
         ),
     ] = None,
     also: Annotated[
         list[str] | None,
         typer.Option(
             metavar="METHOD",
-            help='For a script, a further method to race, such as "rule.py:MyRule". It may be '
-            "repeated.",
+            help='A further method to race, such as "rule.py:MyRule". It may be repeated.',
         ),
     ] = None,
     hosts: Annotated[
@@ -166,9 +167,6 @@ def advise(
         path, module = find_ddp_script(ddp)
         option, script = "--ddp", Path(module or path)
     if script is not None:
-        from offbeat.runtime.advice.script_study import make_request
-        from offbeat.runtime.cli.advise_script import advise_script
-
         unused = {"optimizer": optimizer, "scheduler": scheduler, "steps": steps}
         if options := [key for key, value in unused.items() if value is not None]:
             raise ConfigError(
@@ -197,18 +195,14 @@ def advise(
         )
         advise_script(request, folder, overrides or [], minutes)
         return
-    if length is not None or tune:
-        raise ConfigError(
-            f"{'--tune' if tune else '--length'} is for --script or --ddp. For a model, pass "
-            "--steps and --optimizer; advise tunes the other methods itself."
-        )
-    if also:
-        raise ConfigError(
-            "--also is for --script or --ddp. For a model, compare methods with offbeat study."
-        )
+    if length is not None:
+        raise ConfigError("--length is for --script or --ddp. For a model, pass --steps.")
+    if tune and (len(tune) > 1 or tune[0].partition("=")[0].strip() != "lr"):
+        raise ConfigError("--tune: for a model, only lr can be tuned, as in --tune lr=0.001,0.004.")
     if arguments:
         raise ConfigError(
-            f'"{arguments[0]}" has no use. Put the fleet in quotes, or pass a script with --ddp.'
+            f'"{arguments[0]}" has no use, since a model takes no arguments. Put the fleet in '
+            "quotes, or pass a script with --ddp."
         )
     minutes = advising.MINUTES if minutes is None else minutes
     table = advising.read_settings(task)
@@ -220,44 +214,23 @@ def advise(
         raise ConfigError(
             f'"{min(misplaced)}" is no key of an experiment. Use --minutes, --out or --device.'
         )
-    safe: list[Advice] = []
-
-    def announce_trials() -> None:
-        print_plain(
-            f"Trying other methods for up to {minutes:g} minutes. Ctrl-C stops that, and gives the "
-            "safe answer."
-        )
-
-    try:
-        with ProgressBar("advise", console) as bar:
-            advice = advising.advise(
-                **table,
-                minutes=minutes,
-                folder=out,
-                progress=bar,
-                device=device,
-                on_safe_answer=safe.append,
-                on_trials=announce_trials,
-            )
-    except KeyboardInterrupt:
-        if safe:
-            _print_advice(safe[0])
-        print_plain("interrupted; finished trials are saved. Run the same command to continue.")
-        raise typer.Exit(INTERRUPTED) from None
-    _print_advice(advice)
-    print_plain(f"The whole loop and all {len(advice.ranking)} methods are in {advice.page}")
+    quick, request = advising.prepare_advice(
+        table, out, minutes, device, within, tune or [], also or []
+    )
+    if request is None:
+        _print_quick_answer(quick)
+        return
+    print_plain(f"By timing alone: {quick.verdict.partition('\n')[0]}")
+    for note in quick.assumptions:
+        print_plain(note)
+    if not advise_script(request, out, [], minutes):
+        print_plain("\nUntil then, this is the quick answer.")
+        _print_quick_answer(quick)
 
 
-def _print_advice(advice: Advice) -> None:
-    """Print the verdict, how to follow it, the best methods beside DDP, and the assumptions."""
-    print_plain(f"{advice.verdict}\n\nRun it:\n{advice.command}\n")
-    for line in (advice.code or "").splitlines():
-        if "DistributedOptimizer(" in line:
-            print_plain(f"In your own script, in place of DistributedDataParallel:\n{line}\n")
-    headings, *rows = (row[:3] + row[-1:] for row in advice.tabulate())
-    ranked = enumerate(zip(advice.ranking, rows, strict=True))
-    shown = [row for place, (one, row) in ranked if place < SHOWN or one is advice.reference]
-    console.print(build_table(headings, shown, text_columns=2))
+def _print_quick_answer(advice: Advice) -> None:
+    print_plain(f"{advice.verdict}\n")
+    console.print(build_table(*advice.table), width=max(console.width, MIN_WIDTH))
     print_plain("")
     for note in advice.notes:
-        console.print(note, style="yellow", highlight=False)
+        print_plain(note)

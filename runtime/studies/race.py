@@ -20,7 +20,7 @@ from typing import Literal
 from offbeat.core.registry import Fraction, Positive, PositiveInt, settings
 from offbeat.runtime.experiment import metrics
 from offbeat.runtime.experiment.divergence import describe_divergence
-from offbeat.runtime.studies.lines import Line, get_curve
+from offbeat.runtime.studies.lines import Line, Table, get_curve
 from offbeat.runtime.studies.script_metrics import choose_script_metric, fail_without_metric
 from offbeat.runtime.studies.search import Setting
 from offbeat.runtime.studies.table import get_line_direction
@@ -67,9 +67,8 @@ def is_baseline(axes: Setting) -> bool:
     return bool(axes.get("algorithm") == "ddp")
 
 
-def has_one_model(line: Line) -> bool:
-    """Return whether a run has averaged fresh gradients of one model in every step, as DDP does."""
-    method = line.get("recorded", {}).get("algorithm", {})
+def has_one_model(method: Table) -> bool:
+    """Return whether a method averages fresh gradients of one model in every step, as DDP does."""
     if method.get("name") == "async-allreduce":
         return not method.get("overlap")
     return method.get("name") in ("ddp", "allreduce")
@@ -270,7 +269,8 @@ class Race:
     def takes_ddps_steps(self, entrant: Entrant) -> bool:
         """Return whether a method takes as many steps as DDP, and takes them with one model."""
         is_as_long = entrant.axes.get(LENGTH) == self.length or self.length is None
-        return is_as_long and any(map(has_one_model, entrant.lines.values()))
+        recorded = (line.get("recorded", {}) for line in entrant.lines.values())
+        return is_as_long and any(has_one_model(one.get("algorithm", {})) for one in recorded)
 
     def find_gain(self, entrant: Entrant) -> float:
         """Return how many times sooner a method ends than ``ddp`` does on the same seeds."""

@@ -277,7 +277,7 @@ def test_two_bits_race_beside_int4_on_slow_links(cluster):
 
 
 def test_a_race_estimates_its_duration_and_stops_after_its_minutes(cluster, monkeypatch):
-    for module in ("studies.runner", "report.studied", "cli.advise_script"):  # a minute for a run
+    for module in ("studies.runner", "report.studied", "advice.script_race"):  # a minute for a run
         monkeypatch.setattr(f"offbeat.runtime.{module}.monotonic", lambda: 60 * len(cluster.runs))
     cluster.methods = {"ddp": (100, 1.0), "allreduce": (50, 1.0), "asgrad": (10, 1.0)}
     output = cluster.advise("--minutes", "2.5")

@@ -207,7 +207,7 @@ def test_advise_ranks_the_methods_and_leaves_its_study():
     data = collect_data([Path("runs/train-advice")])
     colours = {setting["short"]: setting["colour"] for setting in data["settings"]}
     assert {timeline["name"]: timeline["colour"] for timeline in data["timelines"]} == colours
-    assert len({setting["line"]["color"] for setting in data["settings"]}) == 11
+    assert len({str(setting["line"]) for setting in data["settings"]}) == 11
     assert [graph["colour"] for graph in data["graphs"]] == [colours["MoTEF"]]
     assert "11 of 11 runs were reused" in run_command("study", "runs/train-advice/methods.toml")[1]
 
