@@ -18,9 +18,10 @@ from typing import NamedTuple, TypedDict
 
 import numpy as np
 
+from offbeat.core.errors import ConfigError
 from offbeat.runtime.api.scenes import Frame, GraphScene
 from offbeat.runtime.experiment.metrics import METRICS
-from offbeat.runtime.report.recorded import RecordedRun, read_evaluations
+from offbeat.runtime.report.recorded import RecordedRun, build_topology, read_evaluations
 from offbeat.runtime.run.loop_folder import (
     ACTIVITIES,
     Activity,
@@ -239,14 +240,18 @@ def _tabulate_events(run: str, events: list[Event], max_events: int) -> MachineT
     )
 
 
+type Edges = list[list[int]]  # each is a sender and a receiver
+
+
 # -- Graphs --------------------------------------------------------------------------------------
 
 
-def describe_healing(folder: Path, run: str = "") -> GraphScene | None:
+def describe_healing(folder: Path, run: str = "", spec: str | None = None) -> GraphScene | None:
     """Return an animation of the gossip graph, which changes when machines leave or return.
 
     Returns:
-        A scene with one frame for each graph; None if the run did not gossip.
+        A scene with one frame for each graph, or for each of its rounds if the run's topology,
+        ``spec``, varies in time; None if the run did not gossip.
     """
     events = [event for event in read_events(folder) if event.event == GRAPH][:MAX_FRAMES]
     if not events:
@@ -255,15 +260,21 @@ def describe_healing(folder: Path, run: str = "") -> GraphScene | None:
     members = [name for graph in graphs for name in graph]
     names = list(dict.fromkeys([*read_machines(folder), *members]))
 
-    edges_by_frame = []
+    edges_by_frame: list[Edges] = []
     frames = []
-    for index, (event, graph) in enumerate(zip(events, graphs, strict=True)):
+    has_rounds = False
+    for event, graph in zip(events, graphs, strict=True):
         edges = [[names.index(src), names.index(dst)] for src in graph for dst in graph[src]]
-        edges_by_frame.append(edges)
         caption = f"from step {event.step:,} on"
         if absent := [name for name in names if name not in graph]:
             caption += f", without {', '.join(absent)}"
-        frames.append(Frame(edges=index, caption=caption, active=list(map(names.index, graph))))
+        active = list(map(names.index, graph))
+        rounds = _split_into_rounds(edges, sorted(active), len(names), spec)
+        has_rounds |= bool(rounds)
+        for number, own in enumerate(rounds or [edges], start=1):
+            ending = f", round {number} of {len(rounds)}" if rounds else ""
+            frames.append(Frame(edges=len(frames), caption=caption + ending, active=active))
+            edges_by_frame.append(own)
     return GraphScene(
         name=f"Graph of {run or folder.resolve().name}",
         n=len(names),
@@ -272,8 +283,32 @@ def describe_healing(folder: Path, run: str = "") -> GraphScene | None:
         directed=any(map(_has_one_way_edge, graphs)),
         rounds=edges_by_frame,
         frames=frames,
-        caption=f"{len(names)} machines, with the edges of all rounds",
+        caption=f"{len(names)} machines" + ("" if has_rounds else ", with the edges of all rounds"),
     )
+
+
+def _split_into_rounds(edges: Edges, members: list[int], n: int, spec: str | None) -> list[Edges]:
+    """Return each round's part of the logged ``edges``; none if the rounds are equal or unknown.
+
+    A run logs only the union. Its rounds are known if its topology has a short period, does not
+    depend on the script's seed, and gives that union.
+    """
+    if spec is None or len(members) < n:  # a healed graph has other rounds
+        return []
+    variants = []
+    for seed in range(2):
+        try:
+            topology = build_topology(spec, n, seed)
+        except ConfigError:  # such as one that the script has built from an object
+            return []
+        if topology is None or not 1 < (topology.period or 0) <= MAX_FRAMES:
+            return []
+        matrices = (topology.matrix(k).toarray() for k in range(topology.period or 0))
+        pairs = (np.argwhere(matrix.T).tolist() for matrix in matrices)
+        variants.append([[[src, dst] for src, dst in own if src != dst] for own in pairs])
+    union = {(src, dst) for own in variants[0] for src, dst in own}
+    is_known = variants[0] == variants[1] and union == {(src, dst) for src, dst in edges}
+    return variants[0] if is_known else []
 
 
 def _place_on_circle(count: int) -> list[list[float]]:
@@ -299,7 +334,9 @@ def describe_distinct_graphs(
     """
     groups: dict[str, list[GraphScene]] = {}
     for run, name in runs:
-        if run.folder and (scene := describe_healing(run.folder, name)):
+        if run.folder and (
+            scene := describe_healing(run.folder, name, run.line["settings"].get("graph"))
+        ):
             # A time-varying graph may have the edges of a fixed one, but has another spectral gap.
             key = json.dumps([{**scene, "name": ""}, run.line.get("topology")])
             if name in colours:

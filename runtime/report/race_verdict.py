@@ -150,6 +150,12 @@ class RaceVerdict:
         """Whether the script is run with ``--ddp``."""
         return self.study.script is not None and self.study.script.is_unchanged
 
+    def describe_fleet(self) -> str:
+        """Return the fleet on which ``ddp`` has run; "" if it has not yet."""
+        if not self.race.has_ddp_finished:
+            return ""
+        return str(get_first_line(self.race.ddp)["settings"]["fleet"])
+
     def describe(self) -> str:
         """Return the verdict, with one line for each subject."""
         race = self.race

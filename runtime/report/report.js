@@ -358,7 +358,8 @@ function describeCurves(metric, width) {
   const xKeys = state.x ? [state.x] : DATA.x;
   const columns = width < 700 ? 1 : xKeys.length;
   const rows = xKeys.length / columns;
-  const isLog = state.logY && DATA.columns[metric]?.better !== "higher";
+  const hasLines = DATA.curves.some(({ at, bands }) => metric in bands && at.length > 1);
+  const isLog = hasLines && state.logY && DATA.columns[metric]?.better !== "higher";
   const layout = {
     grid: { rows, columns, pattern: "independent" },
     height: 330 * rows,
@@ -381,6 +382,10 @@ function describeCurves(metric, width) {
       const placement = { xaxis: `x${suffix}`, yaxis: `y${suffix}`, showlegend: !panel };
       const traces = makeCurveTraces(setting, curves.at, bands, placement, isLog);
       if (curves.only) Object.assign(traces.at(-1), { mode: "lines+markers", marker: { size: 4 } });
+      if (curves.at.length === 1) {
+        Object.assign(traces.at(-1), describeSinglePoint(setting, bands));
+        layout[`xaxis${suffix}`].rangemode = "tozero";
+      }
       layout.traces.push(...traces);
     }
     if (DATA.target?.metric === metric) {
@@ -399,6 +404,16 @@ function describeCurves(metric, width) {
     layout.shapes.push(...marks.map((mark) => makeMachineMark(mark, mark.at[xKey], suffix)));
   });
   return layout;
+}
+
+// A run with one evaluation has no line, so it gets a large marker with the range of its seeds.
+function describeSinglePoint({ colour }, [median, minimum, maximum]) {
+  return {
+    mode: "markers",
+    marker: { size: 11, symbol: MARKERS[Math.max(0, colour) % MARKERS.length] },
+    cliponaxis: false,
+    ...(minimum ? { error_y: makeErrorBars(median, minimum, maximum) } : {}),
+  };
 }
 
 // Returns a labelled line where a machine has left or returned.
@@ -813,12 +828,37 @@ function addSummary() {
 
 // -- The page ------------------------------------------------------------------------------------
 
+// A race opens with its fleet, one sentence, and the lines to copy, which are indented.
+function makeOpening() {
+  if (!DATA.fleet) return DATA.answer ? [element("p", { id: "answer" }, DATA.answer)] : [];
+  const [first, ...others] = DATA.answer.split("\n");
+  const [, sentence, figures] = first.match(/^(.*?\.)(?: |$)(.*)/) ?? [first, first, ""];
+  const parts = others.map((line) => (line.startsWith("  ") ? makeCommand(line.trim()) : element("p", { class: "note" }, line)));
+  const isCommand = (index) => others[index]?.startsWith("  ");
+  const afterCommand = others.findIndex((_, index) => isCommand(index) && !isCommand(index + 1)) + 1;
+  if (figures) parts.splice(afterCommand, 0, element("p", { class: "note" }, figures));
+  return [
+    element("p", { id: "fleet" }, "On the fleet ", element("code", {}, DATA.fleet)),
+    element("p", { id: "answer", class: "advice" }, sentence),
+    ...parts,
+  ];
+}
+
+function makeCommand(text) {
+  const code = element("code", {}, text);
+  const copy = () => {
+    getSelection().selectAllChildren(code); // for Ctrl-C, where a page may not use the clipboard
+    navigator.clipboard?.writeText(text);
+  };
+  return element("div", { class: "command" }, code, element("button", { type: "button", onclick: copy }, "copy"));
+}
+
 function buildPage() {
   drawFunctions.length = 0;
   document.getElementById("about").textContent = DATA.about;
   document.getElementById("made").textContent = DATA.made;
   main.replaceChildren(
-    ...(DATA.answer ? [element("p", { id: "answer" }, DATA.answer)] : []),
+    ...makeOpening(),
     ...(DATA.methods ? [element("div", { id: "methods", class: "scroll" }, makeTable(DATA.methods.columns, DATA.methods.rows))] : []),
     ...DATA.warnings.map((warning) => element("p", { class: "warning" }, warning)),
     ...DATA.notes.map((note) => element("p", { class: "note" }, note)),

@@ -147,6 +147,7 @@ def describe_collection(collection: RunCollection, title: str, live_s: float = 0
     return ReportData(
         title=title,
         answer=describe_verdict(collection),
+        fleet="" if race is None else race.describe_fleet(),
         methods=sections.build_race_table(race),
         about=" ".join(study.about for study in collection.studies if study.about),
         made=f"{datetime.now(UTC):%Y-%m-%d %H:%M} UTC, offbeat {VERSION}, runs: {len(runs):,}",

@@ -114,6 +114,7 @@ class ReportData(TypedDict):
 
     title: str
     answer: str  # which setting reaches the target first, or ends as well as DDP soonest
+    fleet: str  # on which the methods of a race have run
     methods: SummaryTable | None  # the results and settings of a race to DDP's result
     about: str
     made: str
@@ -260,6 +261,8 @@ def _summarize_setting(
         curves = [curve for curve in all_curves if curve.get(x)]
         if not curves:
             continue
+        if all(len(curve[x]) == 1 for curve in curves):  # the seeds may end at different times
+            curves = [curve | {x: [np.median([one[x][0] for one in curves])]} for curve in curves]
         start = max(curve[x][0] for curve in curves)
         end = min(curve[x][-1] for curve in curves)
         grid = np.array(curves[0][x], float)

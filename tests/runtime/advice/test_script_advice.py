@@ -549,7 +549,15 @@ def test_the_page_opens_with_the_verdict_and_the_table(cluster):
     page, messages = browse((FOLDER / "report.html").absolute().as_uri())
     assert messages == []
     body = page.partition("<main>")[2].partition("</main>")[0]
-    texts = "Use all-reduce", "ddp(hook=bf16)", "the default rates", "Ranking"
+    texts = (
+        FLEET,
+        "Use all-reduce",
+        ">copy<",
+        "val_loss is 1",
+        "ddp(hook=bf16)",
+        "the default rates",
+        "Ranking",
+    )
     assert sorted(texts, key=body.index) == list(texts)
 
 
