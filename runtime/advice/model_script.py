@@ -125,7 +125,8 @@ def _bind_schedule(experiment: Experiment, steps: int, lr: float) -> Callable[[i
     gradients = getattr(experiment.task, "gradients_per_epoch", None)
     per_epoch = gradients and gradients / experiment.task.workers
     if schedule.open_ended:
-        schedule = schedule.ending_at(steps / per_epoch if schedule.unit == "epochs" else steps)
+        total = steps / per_epoch if per_epoch and schedule.unit == "epochs" else steps
+        schedule = schedule.ending_at(total)
     return schedule.bind(per_epoch, lr).factor
 
 
