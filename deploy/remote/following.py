@@ -255,6 +255,8 @@ class RunFollower:
                     print(f"[{node}] {line}", file=sys.stderr)
         how = "was killed" if state == DEAD else f"has ended with exit code {state}"
         show_line(f"{node} {how}. Its output is in {path}.")
+        if state == StorageError.exit_code:  # a full disk keeps the reason out of that log
+            show_line(f"{node} cannot write its files. If its disk is full, free some space there.")
 
     def _note_absent_nodes(self, finished: str) -> None:
         """Find the nodes that were on their way back, and now have nobody to join."""

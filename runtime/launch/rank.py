@@ -14,6 +14,7 @@ from offbeat.core import system
 from offbeat.core.errors import FINAL_CODES
 from offbeat.runtime.distributed.peers.disk.attempts import FINAL_CODE, write_line
 from offbeat.runtime.distributed.peers.launch_settings import read_launch_settings
+from offbeat.runtime.distributed.peers.script.sigterm import reporting_sigterm
 from offbeat.runtime.forking.preloading import get_preloaded, preload_modules
 from offbeat.runtime.launch.debugger import install_breakpoint_hook
 from offbeat.runtime.launch.early_variables import EarlyVariables
@@ -82,7 +83,8 @@ def main() -> None:
         guard_timed_script(launch)
         record_race(launch)
     try:
-        run_script(refusing_unported(launch) if unchanged is None else unchanged.running())
+        with reporting_sigterm(Path(launch.scratch)):
+            run_script(refusing_unported(launch) if unchanged is None else unchanged.running())
     except Exception as error:
         log_failure(error)
         raise

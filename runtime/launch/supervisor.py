@@ -5,6 +5,7 @@ what it receives, so its store and its connections are on the loopback interface
 script gets the ranks of the whole run, and ``unchanged.py`` connects it with the other machines.
 """
 
+import errno
 import itertools
 import logging
 import os
@@ -22,7 +23,14 @@ from msgspec.structs import replace
 from offbeat.core import system
 from offbeat.core.errors import FINAL_CODES, StorageError
 from offbeat.core.interfaces import find_interface
-from offbeat.runtime.distributed.peers.disk.attempts import ATTEMPT, FINAL_CODE, Attempt, read_line
+from offbeat.runtime.distributed.peers.disk.attempts import (
+    ATTEMPT,
+    FINAL_CODE,
+    Attempt,
+    read_line,
+    write_line,
+)
+from offbeat.runtime.distributed.peers.disk.attempts import INTERRUPTED as INTERRUPTED
 from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings
 from offbeat.runtime.forking.preloading import preload_modules
 from offbeat.runtime.forking.programs import (
@@ -40,8 +48,8 @@ log = logging.getLogger("offbeat")
 
 RUNNER = "offbeat.runtime.launch.rank"
 LOOPBACK = "127.0.0.1"
-INTERRUPTED = 130
 POLL_S = 0.05
+PROBE_BYTES = 4096  # too many for a file system to keep in the inode
 MAX_RESTARTS = 10  # in a row, without progress
 PROGRESS_BATCHES = 5  # that a script must finish between two failures, and reach a later step
 
@@ -109,7 +117,7 @@ class Supervisor:
                 return StorageError.exit_code
             if self._is_stopping:
                 return INTERRUPTED
-            code = read_line(scratch / FINAL_CODE, int) or code
+            code = self._correct_code(code)
             # A script that has taken over ``is_main`` gets one restart, to set itself up for that.
             is_new_main = attempt.restarts_as_main and not is_new_main
             if is_new_main and code not in (0, INTERRUPTED, *FINAL_CODES):
@@ -118,6 +126,10 @@ class Supervisor:
             if self._is_final(code):
                 return code
             why = describe_exit(code)
+            if code > 0 and (folder := self._find_full_folder()):
+                text = "the script has ended with %s, and the disk of %s is full. Free some space."
+                log.error(text, why, folder)
+                return StorageError.exit_code
             if attempt.has_ended:
                 text = "the script has ended with %s after its training, so it is not restarted"
                 log.error(text, why)
@@ -139,14 +151,34 @@ class Supervisor:
             code = self._run_once(restarts)
             if self._is_stopping:
                 return INTERRUPTED
-            code = read_line(scratch / FINAL_CODE, int) or code
-            if code in (0, *FINAL_CODES):
+            is_success, code = code == 0, self._correct_code(code)
+            if is_success or code in FINAL_CODES:
                 break
             if restarts == self._max_restarts:
                 log.error("the script has ended with %s", describe_exit(code))
                 return max(code, 1)
             log.warning("the script has ended with %s, and all ranks restart", describe_exit(code))
         return code
+
+    def _find_full_folder(self) -> str:
+        """Return a folder of the script whose disk has no room, so that a restart cannot help."""
+        for folder in filter(None, [self._launch.folder, self._launch.scratch, os.curdir]):
+            try:
+                with tempfile.TemporaryFile(dir=folder, buffering=0) as file:
+                    file.write(bytes(PROBE_BYTES))
+            except OSError as error:  # a script need not be able to write there at all
+                if error.errno in (errno.ENOSPC, errno.EDQUOT):
+                    return os.path.abspath(folder)
+        return ""
+
+    def _correct_code(self, code: int) -> int:
+        """Return the exit code that says how the script has really ended."""
+        final = read_line(Path(self._launch.scratch, FINAL_CODE), int)
+        if final != INTERRUPTED:
+            return final or code
+        if not code:
+            log.warning("the script has ended after SIGTERM, so its run is not finished")
+        return code or INTERRUPTED
 
     def _is_final(self, code: int) -> bool:
         return code in (0, INTERRUPTED, *FINAL_CODES)
@@ -169,6 +201,12 @@ class Supervisor:
 
     def _run_children(self, restarts: int) -> int:
         self._children = []
+        try:
+            # The script can then overwrite it even if the disk fills up.
+            write_line(Path(self._launch.scratch, FINAL_CODE), 0)
+        except StorageError as error:
+            log.error("%s. Free some space, or set TMPDIR to another disk.", error)
+            return StorageError.exit_code
         try:
             self._start_children(restarts)
             if self._is_stopping:  # the signal came before they were there

@@ -22,6 +22,7 @@ from offbeat.runtime.distributed.variables import STOP_AFTER_S
 from offbeat.runtime.emulation.fleets import needs_emulation, parse_fleet
 from offbeat.runtime.experiment import files
 from offbeat.runtime.experiment.loading import read_toml
+from offbeat.runtime.launch.fleet.folder import FINISHED
 from offbeat.runtime.launch.fleet.plan import FILES
 from offbeat.runtime.launch.project_view import ProjectView
 from offbeat.runtime.launch.script_log import LOG_VARIABLE, LogEntry, ScriptFailed, read_script_log
@@ -252,6 +253,9 @@ def _read_results(folder: Path) -> Line:
         return {"error": f"{why} (see {folder / OUTPUT})"}
     settings = read_toml(folder / "experiment.toml")
     final = parse_json((folder / "summary.json").read_bytes(), folder)
+    if final["reason"] != FINISHED:
+        why = f"the run is {final['reason']} at step {final['step']:,}, and not finished"
+        return {"error": f"{why} (see {folder / OUTPUT})"}
     rows = drop_repeated_steps(read_rows(folder / "metrics.jsonl"))
     common: dict[str, Any] = {
         "reason": final["reason"],

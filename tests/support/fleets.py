@@ -77,11 +77,11 @@ def count_starts(folder):
 class FleetRun:
     """One command, with its files in ``folder``. Unless it ``is_cold``, it is a fork."""
 
-    def __init__(self, folder, words, is_cold=False):
+    def __init__(self, folder, words, is_cold=False, prefix=()):
         self.folder, self.out = folder, folder / "run"
         with (folder / "output").open("w") as output:
             self.process = (subprocess.Popen if is_cold else ForkedPopen)(
-                command("launch", "--out", "run", *map(str, words)),
+                [*prefix, *command("launch", "--out", "run", *map(str, words))],
                 cwd=folder,
                 env=os.environ | {MARK: str(folder)},
                 stdout=output,

@@ -23,8 +23,17 @@ stop() {
     kill -KILL "$child" 2>/dev/null
 }
 trap stop TERM INT
-# If KEEP_EXIT_FILE is set, that file gets the exit code.
-trap 'echo $? >"${KEEP_EXIT_FILE:-/dev/null}"' EXIT
+# If KEEP_EXIT_FILE is set, that file gets the exit code: in place, which a full disk allows.
+trap 'echo $? 1<>"${KEEP_EXIT_FILE:-/dev/null}"' EXIT
+
+end_if_disk_is_full() {  # which also hides the command's own error, since its log is on that disk
+    [ -n "${KEEP_EXIT_FILE:-}" ] || return 0
+    case $status in 0 | 2 | 3 | 4 | 7 | 126 | 127 | 130) return 0 ;; esac
+    printf '%4096s' '' >"$KEEP_EXIT_FILE.probe"
+    local has_failed=$?
+    rm -f "$KEEP_EXIT_FILE.probe"
+    ((!has_failed)) || exit 6
+}
 
 while [ -z "$stopping" ]; do
     began_s=$SECONDS
@@ -37,9 +46,11 @@ while [ -z "$stopping" ]; do
         wait "$child"
         own=$?
         [ "$own" -eq 127 ] || status=$own
+        end_if_disk_is_full
         exit "$status"
     fi
     child=''
+    end_if_disk_is_full
     case $status in
         0 | 2 | 3 | 4 | 7 | 126 | 127 | 130) exit "$status" ;;
 {% if plan.is_unchanged %}

@@ -13,6 +13,10 @@ read_state() {  # sets state to running, closed (after its training), dead, or t
     $find_it
     if [ -z "\$pid" ]; then
         state=\$(cat "$1.exit" 2>/dev/null)
+        if [ -z "\$state" ]; then  # a full disk may have kept it from starting, or from saying more
+            printf '%4096s' '' 2>/dev/null >"$1.probe" || state=6
+            rm -f "$1.probe"
+        fi
     elif [ -e "$1.done" ]; then  # offbeat calibrate or advise has timed it
         state=closed
 {% if not plan.is_unchanged %}

@@ -151,7 +151,7 @@ if [ -n "\$pid" ]; then
     exit 0
 fi
 {% if code %}
-rm -f "$1.exit"
+echo >"$1.exit"  # while there is room
 export KEEP_EXIT_FILE=$1.exit
 {% else %}
 command -v {{ plan.offbeat }} >/dev/null || { echo "$1: $(host_of "$1") has no {{ plan.offbeat }}; install offbeat there, or deploy with --offbeat PATH" >&2; exit 2; }

@@ -326,7 +326,9 @@ class FleetDriver:
             self._code, self._awaits_cause = 0, False
         if self._code or (not code and self._has_started):
             return
-        if code:
+        if code == INTERRUPTED:
+            self._failure = f"{name} was stopped by a signal, so the run is not finished."
+        elif code:
             self._failure = f"{name} has ended with {describe_exit(code)}. Its output is in {path}."
         elif self._plan.is_unchanged:
             self._failure = (
@@ -415,6 +417,11 @@ class FleetDriver:
         )
         if (state := self._folder.resumed) is not None:
             self._display.show_line(f"offbeat: the run continues at step {state.point.step}.")
+        elif self._folder.has_records and plan.is_unchanged:
+            self._display.show_line(
+                f"offbeat: the run in {plan.out} is not finished, so the script runs again. It "
+                "resumes only from its own checkpoints."
+            )
         elif self._folder.has_records:
             self._display.show_line(
                 f"offbeat: {plan.out} has no state yet, so the run begins again."

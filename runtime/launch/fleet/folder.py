@@ -81,16 +81,25 @@ class FleetFolder:
 
     def _find_obstacle(self) -> str:
         """Return why the folder's run cannot be continued; "" if it can."""
-        if self._plan.is_unchanged:
-            return "--ddp cannot continue, since the script resumes from its own checkpoints"
-        if not self.states.path.is_dir():
+        is_unchanged = self._plan.is_unchanged
+        if is_unchanged and not self._has_unchanged_run():
+            return "--fleet has not started with --ddp"
+        if not (is_unchanged or self.states.path.is_dir()):
             return "has no saved state of a fleet"
         with suppress(FileNotFoundError, ValueError):  # its driver was killed
             if json.loads((self.path / SUMMARY).read_bytes()).get("reason") == FINISHED:
                 return "is finished"
+        if is_unchanged:  # the script resumes from its own checkpoints
+            return ""
         if self.states.has_other_run:
             return "has another --run"
         return "" if self._keeps_state else "--save-every-s 0 would not continue"
+
+    def _has_unchanged_run(self) -> bool:
+        with suppress(FileNotFoundError, ValueError):
+            settings = tomllib.loads((self.path / "experiment.toml").read_text("utf-8"))
+            return "spec" in settings.get("fleet", {}) and "ddp" in settings.get("launch", {})
+        return False
 
     def _prepare_states(self) -> SavedState | None:
         """Return the state to resume from. Machines on this host then find it in their folders."""

@@ -37,6 +37,12 @@ for step in range(optimizer.run_step, 10**6 if mode == "endless" else 8):
         optimizer.step()
     if mode == "raise" and offbeat.get_rank():
         raise type("Exploded", (Exception,), {})("the loss\\nis too high")
+    if mode == "terminated" and step == 3 and offbeat.get_rank():
+        os.kill(os.getpid(), 15)
+    if mode == "paused" and step == 1:
+        optimizer.request_stop(resumable=True)
+    if mode in ("terminated", "paused") and optimizer.should_stop:
+        break
     if mode != "blind":
         with optimizer.averaged():
             optimizer.record(val_loss=model.weight.abs())
@@ -86,6 +92,14 @@ def test_a_run_is_repeated_only_if_a_file_that_it_has_read_has_changed(
     result = offbeat.study(table)
     assert (result.reused, result.rows[0]["val_loss"]) == (0, loss)
     assert len(list(result.folder.glob("runs/*/files/last.pt"))) == 1
+
+
+@pytest.mark.wide
+def test_a_run_that_is_not_finished_is_no_result():
+    table = describe_study("{mode}", {"mode": ["terminated", "paused"]})
+    terminated, paused = (row["error"] for row in offbeat.study(table, jobs=1).rows)
+    assert "w1 was stopped by a signal" in terminated
+    assert "the run is paused at step" in paused
 
 
 @pytest.mark.wide

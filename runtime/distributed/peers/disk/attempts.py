@@ -10,7 +10,9 @@ from offbeat.core.errors import StorageError
 
 ATTEMPT = "attempt.json"
 CURRENT_BATCH = "batch.json"
-FINAL_CODE = "final-code.json"  # the exit code of an error that a restart cannot fix
+# The exit code of an error that a restart cannot fix, or INTERRUPTED after SIGTERM; else 0.
+FINAL_CODE = "final-code.json"
+INTERRUPTED = 130
 
 
 class Attempt(msgspec.Struct):

@@ -31,7 +31,7 @@ from offbeat.runtime.allreduce.quorum.healing import OpenRequest
 from offbeat.runtime.allreduce.quorum.snapshots import Snapshot, SnapshotRequest
 from offbeat.runtime.distributed.comm.status import RankStatus
 from offbeat.runtime.distributed.model.parameters import copy_to_tensor
-from offbeat.runtime.distributed.peers.disk.attempts import ATTEMPT, Attempt, read_line
+from offbeat.runtime.distributed.peers.disk.attempts import ATTEMPT, INTERRUPTED, Attempt, read_line
 from offbeat.runtime.distributed.peers.disk.machine_files import CopyFailed, pack_state
 from offbeat.runtime.distributed.peers.fleet.driven import find_emulation
 from offbeat.runtime.distributed.peers.fleet.emulated_costs import count_updates
@@ -78,7 +78,6 @@ from offbeat.runtime.emulation.turns import EmulatedCondition
 log = logging.getLogger("offbeat")
 
 
-INTERRUPTED = 130
 PAUSE_S = 0.1  # a waiting process checks for signals at this interval
 LEAVE_S = 10.0  # this long after SIGTERM, a machine leaves even if its last update is unsent
 MAX_REASON = 300  # characters
@@ -484,6 +483,9 @@ class PeerSession:
         if not self.is_over:
             history.ends[history.count - 1] = self._position.step
             self._disconnect("the run has ended")
+            if is_terminated and self.island.is_leader:  # the script may have left its loop early
+                for function in self.on_leave:
+                    function(False)
             self.state.has_stopped = self.island.share(lambda: self.member.ledger.is_stop_final)
             self.state.save_last(self._has_sound_model, is_alone=False)
             self.state.note_attempt(has_ended=True)

@@ -27,15 +27,15 @@ from offbeat.runtime.distributed.comm.groups import explaining_lost_store, try_t
 from offbeat.runtime.distributed.comm.status import RankStatus
 from offbeat.runtime.distributed.loop.backend import Scope
 from offbeat.runtime.distributed.model.parameters import compute_checksums
+from offbeat.runtime.distributed.peers.disk.attempts import INTERRUPTED
 from offbeat.runtime.distributed.peers.disk.shared_folder import WriteClaim
 from offbeat.runtime.distributed.peers.script.meetings import PeerMeetings
 from offbeat.runtime.distributed.peers.script.session import (
-    INTERRUPTED,
     PAUSE_S,
     PeerSession,
     Phase,
 )
-from offbeat.runtime.distributed.peers.script.sigterm import watch_sigterm
+from offbeat.runtime.distributed.peers.script.sigterm import SigtermWatcher, watch_sigterm
 from offbeat.runtime.distributed.peers.thread.ledger import GATHER_BYTES, Gathered
 from offbeat.runtime.distributed.peers.thread.stages import history
 from offbeat.runtime.distributed.reporting.first_step import announce
@@ -72,6 +72,7 @@ class PeerTeam:
         self.on_leave = session.on_leave
         self._script_handler: Any = None  # of SIGTERM
         self._has_handled_sigterm = False
+        self._watcher: SigtermWatcher | None = None
         self._progress_timer: tuple[float, Reminder] | None = None  # from the first step on
         self._late_writes: Counter[Path] = Counter()  # by folder, those after the machine has left
 
@@ -135,7 +136,7 @@ class PeerTeam:
             earlier = getattr(handler, "__self__", None)  # the team of an earlier stage
             is_own = isinstance(earlier, PeerTeam)
             self._script_handler = earlier._script_handler if earlier and is_own else handler
-            watch_sigterm(self._note_sigterm)
+            self._watcher = watch_sigterm(self._note_sigterm)
 
     def _note_sigterm(self) -> None:
         """End the machine's waits soon. Any thread may call it."""
@@ -147,6 +148,8 @@ class PeerTeam:
         if self._has_handled_sigterm:  # a scheduler and the launcher both send it
             return
         self._has_handled_sigterm = True
+        if self._watcher is not None:  # which misses the signal if an event loop has its socket
+            self._watcher.tell_supervisor()
         session = self._session
         is_after_training = session.is_over and session.terminated_s == math.inf
         session.terminated_s = min(session.terminated_s, clock.read_s())
