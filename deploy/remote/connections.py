@@ -9,10 +9,11 @@ import re
 import shlex
 import shutil
 import subprocess
-import tempfile
 import threading
+from contextlib import ExitStack
 from pathlib import Path
 
+from offbeat.core.temp_folders import open_temp_folder
 from offbeat.deploy.logins import SSH, SSH_FAILED, Login, run_login
 
 __all__: list[str] = []
@@ -38,6 +39,7 @@ class SharedConnections:
 
     def __init__(self) -> None:
         self.folder: Path | None = None
+        self._resources = ExitStack()
         self._sockets: dict[str, Path] = {}
         self._jump_options: dict[str, tuple[str, ...]] = {}
         self._lock = threading.RLock()
@@ -57,7 +59,7 @@ class SharedConnections:
 
     def _open_folder(self) -> Path:
         if self.folder is None:  # TMPDIR may be too long for the path of a socket
-            self.folder = Path(tempfile.mkdtemp(prefix="offbeat-ssh-", dir="/tmp"))
+            self.folder = self._resources.enter_context(open_temp_folder("ssh-", "/tmp"))
         return self.folder
 
     def _list_sharing_options(self, destination: str, settings: dict[str, str]) -> tuple[str, ...]:
@@ -98,6 +100,5 @@ class SharedConnections:
                     command, stdin=subprocess.DEVNULL, capture_output=True, timeout=CLOSE_S
                 )
         self._sockets.clear()
-        if self.folder is not None:
-            shutil.rmtree(self.folder, ignore_errors=True)
-            self.folder = None
+        self._resources.close()
+        self.folder = None

@@ -235,6 +235,7 @@ class HostsDriver:
 
     def _open_run(self) -> None:
         """Read the record and the project, and prepare the shared connections."""
+        self._remove_staged_files()  # those of a command that was killed
         record = self._record = read_launch_record(self._request.out)
         project = self._project = Project(self._request, record.was_beside_script)
         root = Path(record.root or project.root)
@@ -350,7 +351,6 @@ class HostsDriver:
             code=places,
         )
         render.write(files, self._recipe, overwrite=True)
-        self._remove_staged_files()  # those of a command that was killed
         try:
             self._stage_files(shares)
             map_nodes(partial(self.launcher.call, "push"), shares)

@@ -23,6 +23,7 @@ from msgspec.structs import replace
 from offbeat.core import system
 from offbeat.core.errors import FINAL_CODES, StorageError
 from offbeat.core.interfaces import find_interface
+from offbeat.core.temp_folders import open_temp_folder
 from offbeat.runtime.distributed.peers.disk.attempts import (
     ATTEMPT,
     FINAL_CODE,
@@ -98,9 +99,9 @@ class Supervisor:
             return self._run_until_done(Path(self._launch.scratch))
         if self._launch.folder:
             self._launch = replace(self._launch, folder=str(claim_run_folder(self._launch)))
-        with tempfile.TemporaryDirectory(prefix="offbeat-") as scratch:
-            self._launch = replace(self._launch, scratch=scratch)
-            return self._run_until_done(Path(scratch))
+        with open_temp_folder() as scratch:
+            self._launch = replace(self._launch, scratch=str(scratch))
+            return self._run_until_done(scratch)
 
     def _run_until_done(self, scratch: Path) -> int:
         if self._launch.is_unchanged:

@@ -4,7 +4,6 @@ import math
 import os
 import re
 import stat
-import tempfile
 from collections.abc import Generator, Sequence
 from contextlib import ExitStack, chdir, closing
 from functools import partial
@@ -12,6 +11,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from offbeat.core.logs import log
+from offbeat.core.temp_folders import open_temp_folder
 from offbeat.runtime.emulation.fleets import parse_fleet
 from offbeat.runtime.engines.ray.start import load, start
 from offbeat.runtime.launch.fleet import shipping
@@ -100,9 +100,9 @@ def _move_paths(value: Any, moves: dict[str, str]) -> Any:
 
 def _run_in_copy(files: shipping.Files, limit_s: float, job: CellJob) -> Reply:
     """Run a cell in a private copy of the code. This is the Ray task."""
-    with tempfile.TemporaryDirectory(prefix="offbeat-") as temporary:
-        code, folder = Path(temporary, "code"), Path(temporary, "runs", job.cell)
-        shipping.unpack_files(files, Path(temporary))
+    with open_temp_folder() as temporary:
+        code, folder = temporary / "code", temporary / "runs" / job.cell
+        shipping.unpack_files(files, temporary)
         shipped = shipping.read_dates(code)
         with chdir(code):
             (text,) = run_script_cells([job._replace(folder=str(folder))], 1, limit_s)

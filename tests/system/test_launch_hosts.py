@@ -4,7 +4,9 @@ import os
 import re
 import signal
 import socket
+import subprocess
 import sys
+import tempfile
 
 import namespaces
 import pytest
@@ -13,6 +15,7 @@ from cluster import wait_for, write_program
 from fleets import FleetRun
 from ssh_hosts import SSHD, start_ssh_hosts
 
+from offbeat.deploy.remote.leftovers import open_temporary_runs_folder
 from offbeat.runtime.report.report import collect_data
 from offbeat.runtime.studies.table import Target
 
@@ -230,3 +233,31 @@ def test_an_error_before_or_after_the_training_is_shown_and_fails_the_run(line, 
     run = launch("localhost:2", "--max-restarts", 0)
     run.check_end(1)
     assert re.search(r"\[localhost-1\] .*AssertionError: no disk", run.output)
+
+
+KILLED_WHILE_PREPARING = """
+import os
+from pathlib import Path
+from offbeat.deploy.remote.driver import HostsDriver
+from offbeat.deploy.remote.leftovers import open_temporary_runs_folder
+from offbeat.deploy.remote.request import HostsRequest
+
+HostsDriver._run_doctor = lambda *_: os.kill(os.getpid(), 9)
+with open_temporary_runs_folder() as folder:
+    options = {"module": "", "arguments": (), "processes": 1, "grace_s": None, "forwarded": {}}
+    request = HostsRequest(hosts="gpu1,gpu2", script=Path("train.py"), out=folder / "a", **options)
+    (driver := HostsDriver(request)).local_home.mkdir(parents=True)
+    driver.run()
+"""
+
+
+def test_what_a_killed_temporary_run_has_left_is_removed(hosts, project, monkeypatch):
+    (temporary := project.parent / "temporary").mkdir()
+    monkeypatch.setenv("TMPDIR", str(temporary))
+    monkeypatch.setattr(tempfile, "tempdir", None)
+    assert subprocess.call([sys.executable, "-c", KILLED_WHILE_PREPARING], cwd=project) == -9
+    homes = [hosts[name].home for name in ("gpu1", "gpu2")]
+    assert all(any(home.rglob("*.key_secret")) and any(home.rglob("train.py")) for home in homes)
+    with open_temporary_runs_folder():
+        assert not any((home / "offbeat-runs").exists() for home in homes)
+    assert not list(temporary.glob("offbeat-*"))

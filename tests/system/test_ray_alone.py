@@ -5,7 +5,6 @@ import os
 import pickle
 import re
 import signal
-import subprocess
 import sys
 import time
 import types
@@ -22,7 +21,7 @@ import offbeat
 from offbeat.core.errors import ConfigError
 from offbeat.core.imports import load_from_file
 from offbeat.runtime.api import api
-from offbeat.runtime.engines.ray.start import copy_if_mutable, load, make_temp_folder
+from offbeat.runtime.engines.ray.start import copy_if_mutable, load
 from offbeat.runtime.engines.ray.start import start as begin
 
 PARTS = {
@@ -31,45 +30,6 @@ PARTS = {
     "work": "local-steps(momentum(lr=0.2), steps=2)",
     "fleet": "8 uniform(0.5)",
 }
-
-
-OWNS = """
-import sys
-from offbeat.runtime.engines.ray.start import make_temp_folder
-folder, owner = make_temp_folder(sys.argv[1])
-print(folder, flush=True)
-sys.stdin.readline()
-"""
-
-
-@pytest.mark.wide
-def test_folders_of_processes_that_were_killed_are_removed(tmp_path):
-    def owns():
-        process = subprocess.Popen(
-            [sys.executable, "-c", OWNS, str(tmp_path)],
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            text=True,
-        )
-        folder = Path(process.stdout.readline().strip())
-        (folder / "session").mkdir()
-        return process, folder
-
-    strange, elsewhere = tmp_path / "offbeat-ray-strange", tmp_path / "elsewhere"
-    strange.mkdir()  # it has no owner file
-    elsewhere.mkdir()
-    (elsewhere / "owner").touch()
-    (tmp_path / "offbeat-ray-link").symlink_to(elsewhere)
-    killed, left = owns()
-    with owns()[0] as lives:
-        killed.kill()
-        killed.communicate()
-        others = set(tmp_path.iterdir())
-        folder, owner = make_temp_folder(str(tmp_path))
-        owner.close()
-        assert set(tmp_path.iterdir()) == others - {left} | {Path(folder)}
-        assert lives.poll() is None
-    assert (elsewhere / "owner").exists()
 
 
 class Run:

@@ -251,7 +251,7 @@ done
 [ $# -gt 0 ] || set -- "${nodes[@]}"
 case $command in
 {% if code %}
-    state | follow | listing | update | records | outputs | saved | remove) "$command" "$1" ;;
+    state | follow | listing | update | records | outputs | saved) "$command" "$1" ;;
 {% elif plan.keyed %}
     keys) "$command" ;;
 {% endif %}
@@ -259,7 +259,7 @@ case $command in
     live) "$command" ;;
 {% endif %}
 {% if code %}
-    push | start | status | logs)
+    push | start | status | logs | remove)
         if [ $# -eq 1 ]; then "$command" "$1"; else each "$command" "$@"; fi  # with ssh's exit code
         ;;
 {% else %}

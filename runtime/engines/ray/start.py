@@ -3,20 +3,18 @@
 import logging
 import os
 import re
-import shutil
 import signal
 import socket
 import sys
-import tempfile
 import time
 import traceback
 import uuid
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from pathlib import Path
 from types import ModuleType
-from typing import IO, Any
+from typing import Any
 
 import psutil
 
@@ -26,6 +24,7 @@ from offbeat.core.imports import USER_MODULE_PREFIX
 from offbeat.core.install import describe_install_command
 from offbeat.core.mapped_files import MappedFile
 from offbeat.core.script_state import Transfer
+from offbeat.core.temp_folders import open_temp_folder
 from offbeat.core.user_pickle import has_helper_modules
 from offbeat.runtime.compute.shipment import Shipment, names_own_code
 from offbeat.runtime.engines.ray.job import read_job_environment
@@ -44,8 +43,6 @@ START_ATTEMPTS = 4  # of a local Ray that times out
 CONNECT_TIMEOUT_S = 5.0  # timeout for connecting to a cluster
 CHECK_INTERVAL_S = 1.0  # interval between checks of Ray's processes
 FILE_CHECK_S = 30.0  # for the cluster's machines to say whether they have a file
-FOLDER = "offbeat-ray-"  # prefix of the temporary folders
-OWNER = "owner"  # the file in each folder that its process keeps locked
 log = logging.getLogger("offbeat")
 
 
@@ -250,15 +247,14 @@ def _start_local(ray: ModuleType, tries: int = START_ATTEMPTS) -> Session:
     """
     if os.environ.get("RAY_ADDRESS"):
         log.warning('RAY_ADDRESS is ignored; use engine = "ray(address=auto)" to follow it')
-    folder, owner = make_temp_folder()
     confinement = ExitStack()
+    # Ray's sockets need a short path.
+    folder = str(confinement.enter_context(open_temp_folder("ray-", system.SHORT_TEMP_FOLDER)))
 
     def stop() -> None:
         with defer_interrupts():
             ray.shutdown()
             confinement.close()
-            shutil.rmtree(folder, ignore_errors=True)
-            owner.close()
 
     try:
         confinement.enter_context(loopback_only())
@@ -299,34 +295,6 @@ def kill_unfinished_node(error: BaseException) -> None:
         ):
             node.kill_all_processes(check_alive=False, wait=True)
             return
-
-
-def make_temp_folder(among: str = system.SHORT_TEMP_FOLDER) -> tuple[str, IO[bytes]]:
-    """Create a temporary folder, and remove this user's folders left by killed processes.
-
-    Args:
-        among: The parent folder. Ray's sockets need a short path.
-
-    Returns:
-        The folder, and the open file whose lock shows that this process is alive.
-    """
-    for left in Path(among).glob(f"{FOLDER}*"):
-        _remove_if_stale(left)
-    folder = tempfile.mkdtemp(prefix=FOLDER, dir=among)
-    pending = Path(folder) / f"{OWNER}.new"
-    owner = pending.open("wb")
-    system.lock_descriptor(owner.fileno(), wait=True)
-    pending.rename(pending.with_name(OWNER))  # others must never see it unlocked
-    return folder, owner
-
-
-def _remove_if_stale(folder: Path) -> None:
-    """Remove ``folder`` if it belongs to this user and no process has it locked."""
-    with suppress(OSError):  # not ours, in use, or already removed
-        if system.is_own_file(folder):
-            with (folder / OWNER).open("rb") as owner:
-                system.lock_descriptor(owner.fileno(), wait=False)
-                shutil.rmtree(folder)  # does not follow symbolic links
 
 
 @contextmanager

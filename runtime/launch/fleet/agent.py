@@ -21,7 +21,6 @@ The agent and the script communicate through files in a temporary folder:
 
 import logging
 import os
-import tempfile
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, suppress
@@ -32,6 +31,7 @@ import psutil
 
 from offbeat.core import system
 from offbeat.core.atomic_files import write_atomically
+from offbeat.core.temp_folders import open_temp_folder
 from offbeat.runtime.distributed.peers.disk.attempts import ATTEMPT, Attempt, read_line, write_line
 from offbeat.runtime.distributed.peers.disk.state_files import SavePoint
 from offbeat.runtime.distributed.peers.launch_settings import ENDPOINTS
@@ -132,8 +132,7 @@ class MachineAgent:
 
     def __init__(self, address: str) -> None:
         self._resources = ExitStack()
-        scratch = tempfile.TemporaryDirectory(prefix="offbeat-", ignore_cleanup_errors=True)
-        self._scratch = Path(self._resources.enter_context(scratch))
+        self._scratch = self._resources.enter_context(open_temp_folder())
         self._address = address
         self._port = self._resources.enter_context(system.reserve_port(address))
         self._journal = JournalReader(self._scratch / JOURNAL)

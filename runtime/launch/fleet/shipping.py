@@ -2,13 +2,13 @@
 
 import os
 import stat
-import tempfile
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
 from offbeat.core.errors import ConfigError
 from offbeat.core.logs import log
+from offbeat.core.temp_folders import open_temp_folder
 from offbeat.runtime.launch.project import files as project
 from offbeat.runtime.launch.project.names import CACHE, KEY_SUFFIX
 from offbeat.runtime.network.transport import keys
@@ -82,8 +82,8 @@ def _is_within(path: Path, folder: Path) -> bool:
 
 def make_keys(names: Sequence[str]) -> list[Files]:
     """Return a folder of new keys for each machine, with its own secret and all public keys."""
-    with tempfile.TemporaryDirectory(prefix="offbeat-") as temporary:
-        folder, public = Path(temporary), []
+    with open_temp_folder() as folder:
+        public = []
         for name in names:
             keys.new(folder, name)
             public.append(keys.authorize(folder, name, keys.show(folder, name)))
