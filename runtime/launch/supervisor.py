@@ -49,6 +49,7 @@ log = logging.getLogger("offbeat")
 
 RUNNER = "offbeat.runtime.launch.rank"
 LOOPBACK = "127.0.0.1"
+EXIT_FILE_VARIABLE = "KEEP_EXIT_FILE"  # the file from which --hosts learns how a node has ended
 POLL_S = 0.05
 PROBE_BYTES = 4096  # too many for a file system to keep in the inode
 MAX_RESTARTS = 10  # in a row, without progress
@@ -95,6 +96,13 @@ class Supervisor:
             if not sys.flags.safe_path:  # under ``python -m offbeat``, it is the user's folder
                 del sys.path[0]
             preload_modules(PRELOADED)
+        exit_file = os.environ.pop(EXIT_FILE_VARIABLE, "")
+        code = self._run_in_scratch()
+        if exit_file and code in (0, INTERRUPTED):  # keep.sh writes it too, unless it was killed
+            write_line(Path(exit_file), code)
+        return code
+
+    def _run_in_scratch(self) -> int:
         if self._launch.scratch:
             return self._run_until_done(Path(self._launch.scratch))
         if self._launch.folder:

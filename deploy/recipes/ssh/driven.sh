@@ -12,7 +12,7 @@ cd $dir 2>/dev/null && [ -d "keys/$1" ] || { printf '\noffbeat-state missing 0 0
 read_state() {  # sets state to running, closed (after its training), dead, or the exit code
     $find_it
     if [ -z "\$pid" ]; then
-        state=\$(cat "$1.exit" 2>/dev/null)
+        state=\$(head -n 1 "$1.exit" 2>/dev/null)
         if [ -z "\$state" ]; then  # a full disk may have kept it from starting, or from saying more
             printf '%4096s' '' 2>/dev/null >"$1.probe" || state=6
             rm -f "$1.probe"

@@ -152,7 +152,7 @@ if [ -n "\$pid" ]; then
 fi
 {% if code %}
 echo >"$1.exit"  # while there is room
-export KEEP_EXIT_FILE=$1.exit
+export KEEP_EXIT_FILE="\$PWD/$1.exit"
 {% else %}
 command -v {{ plan.offbeat }} >/dev/null || { echo "$1: $(host_of "$1") has no {{ plan.offbeat }}; install offbeat there, or deploy with --offbeat PATH" >&2; exit 2; }
 {% endif %}
