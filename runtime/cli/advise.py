@@ -214,16 +214,16 @@ def advise(
         raise ConfigError(
             f'"{min(misplaced)}" is no key of an experiment. Use --minutes, --out or --device.'
         )
-    quick, request = advising.prepare_advice(
+    quick, race = advising.prepare_advice(
         table, out, minutes, device, within, tune or [], also or []
     )
-    if request is None:
+    if race is None:
         _print_quick_answer(quick)
         return
     print_plain(f"By timing alone: {quick.verdict.partition('\n')[0]}")
     for note in quick.assumptions:
         print_plain(note)
-    if not advise_script(request, out, [], minutes):
+    if not advise_script(race, out, [], minutes):
         print_plain("\nUntil then, this is the quick answer.")
         _print_quick_answer(quick)
 

@@ -261,7 +261,7 @@ def describe_healing(folder: Path, run: str = "", spec: str | None = None) -> Gr
     names = list(dict.fromkeys([*read_machines(folder), *members]))
 
     edges_by_frame: list[Edges] = []
-    frames = []
+    frames: list[Frame] = []
     has_rounds = False
     for event, graph in zip(events, graphs, strict=True):
         edges = [[names.index(src), names.index(dst)] for src in graph for dst in graph[src]]
