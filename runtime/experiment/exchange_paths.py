@@ -38,7 +38,6 @@ from offbeat.algorithms.compression import COMPRESSORS
 from offbeat.algorithms.compression.contract import Compressor, is_identity, is_rotated
 from offbeat.algorithms.gossip import Gossip
 from offbeat.algorithms.server import Algorithm
-from offbeat.runtime.allreduce.buckets import MAX_BUCKETS, choose_bucket_bytes
 from offbeat.runtime.experiment.training import (
     corrects_drift,
     has_gradient_jobs,
@@ -51,6 +50,8 @@ from offbeat.workers.fleet.rates import Rates
 
 BACKWARD_SHARE = 2 / 3  # of a gradient's time
 BUCKET_BYTES = 25 * 2**20  # DDP's default
+# The least size and the most buckets of the round thread, and of any rotated all-reduce.
+ROUND_BUCKETS, ROTATED_BUCKETS = (2**23, 16), (2**21, 8)
 GLOO_PIECE_BYTES = 2**20
 PINNED = 0.1  # the time of a copy through pinned memory, as a share of that of ``gpu_copy``
 MAX_SENDERS = 64  # whose routes stand for those of a larger fleet
@@ -245,7 +246,8 @@ def charge_path(
         changes["pieces"] = 1 if is_whole else math.ceil(nbytes / GLOO_PIECE_BYTES)
     buckets = math.ceil(nbytes / BUCKET_BYTES)
     if (has_rounds := path.transport != "group") or is_rotated(compressor):
-        buckets = min(math.ceil(nbytes / choose_bucket_bytes(compressor, nbytes)), MAX_BUCKETS)
+        size, most = ROTATED_BUCKETS if is_rotated(compressor) else ROUND_BUCKETS
+        buckets = min(math.ceil(nbytes / size), most)
     is_sharded = has_rounds and deployment.shards > 1  # then it cannot overlap
     if path.overlaps and buckets > 1:
         share = 0.0 if is_sharded else BACKWARD_SHARE * (1 - 1 / buckets) / deployment.accumulate
