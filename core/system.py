@@ -467,7 +467,7 @@ def kill_process_group(leader: int) -> None:
         os.killpg(leader, signal.SIGKILL)
 
 
-def call_after_fork(function: Callable[[], None]) -> None:
+def call_after_fork(function: Callable[[], object]) -> None:
     """Have every process that is forked from this one call ``function`` first."""
     if IS_POSIX:
         os.register_at_fork(after_in_child=function)
