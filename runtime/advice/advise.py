@@ -57,7 +57,7 @@ def advise(
 
     The task is trained with each method, as ``offbeat advise --script`` trains a script. Without
     a model, or without the time or the memory for that, the result is the quick answer: the
-    soonest method that takes DDP's own steps.
+    soonest all-reduce.
 
     Args:
         task: The task, as for ``run``; the path of an experiment file; or a count of parameters,

@@ -1,4 +1,4 @@
-"""The quick answer: the soonest candidate that takes DDP's own steps, by simulated timing alone."""
+"""The quick answer: the soonest all-reduce among the candidates, by simulated timing alone."""
 
 from offbeat.core.errors import ConfigError
 from offbeat.runtime.advice.cluster import has_unequal_workers
@@ -8,7 +8,7 @@ from offbeat.runtime.advice.timing import time_batch
 from offbeat.runtime.advice.workload import Workload
 from offbeat.runtime.experiment.exchange_paths import Deployment, describe_rates
 from offbeat.runtime.report.race_verdict import INDENT, ResultTable, write_script_lines
-from offbeat.runtime.studies.race import MIN_GAIN, has_one_model
+from offbeat.runtime.studies.race import MIN_GAIN
 from offbeat.workers.fleet.fleet import Fleet
 
 TWO_BITS = "rotated2"  # it loses too much in some jobs to be advised without a race
@@ -59,9 +59,11 @@ def give_quick_answer(workload: Workload) -> Advice:
     gains = {label: steps_s["ddp"] / steps_s[label] for label in labels}
     lines = [f"Keep DDP: no method that takes its steps is a tenth sooner. {job}"]
     if advised != "ddp":
+        how = "takes DDP's own steps with one model"
+        if choice.algorithm.startswith("async-"):
+            how = "trains one model on DDP's samples"
         lines = [
-            f"Use {advised}: it takes DDP's own steps with one model, {gains[advised]:.2f} times "
-            f"sooner. {job}",
+            f"Use {advised}: it {how}, {gains[advised]:.2f} times sooner. {job}",
             "Put this into your script, in place of DistributedDataParallel:",
             INDENT + code,
         ]
@@ -101,7 +103,7 @@ def _list_all_reduces(fleet: Fleet) -> dict[str, Choice]:
         for label, choice in methods.items():
             algorithm = choice.algorithm.replace(", overlap=true", "")  # its gradients are stale
             name = algorithm.partition("(")[0]
-            if name != "ddp" and has_one_model({"name": name}):
+            if name.endswith("allreduce"):
                 # The asynchronous one needs no micro-batches, which may have a fixed cost.
                 own = Choice(algorithm, choice.is_balanced and name == "allreduce")
                 choices[f"int4 {label}" if "int4" in algorithm else label] = own

@@ -68,9 +68,10 @@ def is_baseline(axes: Setting) -> bool:
 
 
 def has_one_model(method: Table) -> bool:
-    """Return whether a method averages fresh gradients of one model in every step, as DDP does."""
-    if method.get("name") == "async-allreduce":
-        return not method.get("overlap")
+    """Return whether a method averages fresh gradients of one model in every step, as DDP does.
+
+    ``async-allreduce`` does not: with a straggler it takes more steps, from fewer batches each.
+    """
     return method.get("name") in ("ddp", "allreduce")
 
 

@@ -268,6 +268,12 @@ def test_a_longer_run_may_make_up_for_equal_speeds(cluster):
     assert "Use AsGrad with length=6" in cluster.advise(*words, fleet="2 1s stragglers=1x4")
 
 
+def test_the_asynchronous_all_reduce_does_not_count_as_ddps_own_steps(cluster):
+    cluster.methods = {"ddp": (100, 1.0), "allreduce": (50, 1.0), "async-allreduce": (25, 1.0)}
+    cluster.communicating_s = 1  # so it has no overlap
+    assert "with one model is all-reduce: 2.00 times" in cluster.advise()
+
+
 def test_two_bits_race_beside_int4_on_slow_links(cluster):
     cluster.methods = {"ddp": (100, 1.0), "allreduce": (50, 1.0), "rotated2": (40, 1.0)}
     output = cluster.advise()
