@@ -9,7 +9,6 @@ import math
 import shlex
 import signal
 import subprocess
-import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor, as_completed, wait
@@ -34,6 +33,7 @@ from offbeat.deploy.remote.launcher import (
     NodeState,
     map_nodes,
 )
+from offbeat.deploy.remote.leftovers import open_temporary_runs_folder
 from offbeat.deploy.remote.probing import HostFacts
 from offbeat.deploy.remote.request import HostsRequest
 from offbeat.deploy.remote.unchanged import SETTLE_S, find_cause
@@ -81,7 +81,7 @@ def measure_hosts(request: HostsRequest, seconds: float) -> HostMeasurements:
 def driving_temporarily[D: TemporaryDriver](kind: type[D], request: HostsRequest) -> Iterator[D]:
     """Yield a driver whose ``out`` is in a temporary folder, and clean the hosts afterwards."""
     system.require_posix("--hosts")
-    with _handling_signals(_interrupt), tempfile.TemporaryDirectory(prefix="offbeat-") as folder:
+    with _handling_signals(_interrupt), open_temporary_runs_folder() as folder:
         driver = kind(replace(request, out=Path(folder, request.out.name)))
         try:
             driver.local_home.mkdir(parents=True)
