@@ -161,6 +161,12 @@ def tabulate_one_bit_losses() -> str:
     return format_table([*headings, *(f"`{method}`" for method in methods)], rows)
 
 
+def tabulate_two_bit_losses() -> str:
+    """Return the results of ``two_bits.py``."""
+    headings = "Problem", "Workers", "Steps", "DDP's loss", "Two bits", "Gap", "Gap by seed"
+    return format_table(headings, [list(row.values()) for row in read_csv("two_bits.csv")])
+
+
 def tabulate_hook_losses() -> str:
     """Return the results of ``hook_loss.py``, whose first row is DDP's."""
     losses = {row["contender"]: float(row["loss"]) for row in read_csv("hook_loss.csv")}
