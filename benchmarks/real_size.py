@@ -87,6 +87,8 @@ FURTHER_FIELDS = {  # those that a full race adds
         "shuffled-auto, int4",
         "asgrad, int4",
         "launch, asgrad, int4",
+        "asgrad, rotated2",
+        "launch, asgrad, rotated2",
         "launch, int4, overlap",
         "launch, motef-auto, rotated1",
         "launch, motef-auto, rotated1, one peer",

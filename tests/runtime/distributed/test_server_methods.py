@@ -419,7 +419,7 @@ REFUSED = {
     "cannot choose the data": ("dylu(sample_shards=true)", {}),
     "only a simulation": ("delayed-nesterov(charged=false)", {}),
     "without an end": ({"name": "dylu", "grace_s": np.inf}, {}),
-    'Use "int8", "int4"': ("pure(compressor='topk(0.1)')", {}),
+    'Use "rotated2", "int4"': ("pure(compressor='topk(0.1)')", {}),
     "at most 4": ("pure(wait=5)", {}),
     "needs a parameter server": ("fedavg", {}),
 }
