@@ -54,7 +54,9 @@ TRAINER_CASES = {
         "allreduce": {"algorithm": "allreduce", "accumulate": 2},
         "allreduce, balance": {"algorithm": "allreduce", **BALANCE},
         "async-allreduce": {"algorithm": ASYNC, "has_norm": True},
-        "async-diloco": {**DILOCO, "has_norm": True},
+        # A machine reserves three rounds, and takes them before the evaluation that ends the epoch.
+        # With three local steps, even the slow one would have half of an epoch's 24 batches.
+        "async-diloco": {**DILOCO, "local_steps": 2, "has_norm": True},
         "shuffled": {"algorithm": "shuffled-auto", "has_norm": True},
         "asgrad": {"algorithm": "asgrad", "has_norm": True},
         "delayed-nesterov": NESTEROV,
