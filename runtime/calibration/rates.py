@@ -7,7 +7,6 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from datetime import timedelta
-from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -15,6 +14,7 @@ from numpy.typing import NDArray
 
 from offbeat.algorithms.compression import COMPRESSORS
 from offbeat.algorithms.compression.arrays import add_values
+from offbeat.algorithms.compression.entry_scales import EAGER_ROUNDS, UPDATE_PERIOD
 from offbeat.core.randomness import rng
 from offbeat.core.system import retain_memory_of_threads
 from offbeat.core.tensors import get_namespace
@@ -43,8 +43,8 @@ def measure_rates(ranks: int = 1) -> dict[str, float]:
         "gloo": (_add_by_gloo, 2),
         "zeromq": (_send_with_keys, 1),
         "host_pass": (_scale_vector, 1),
-        "host_quantise": (partial(_quantise_vector, "int4"), 1),
-        "host_rotate": (partial(_quantise_vector, "rotated2"), 1),
+        "host_quantise": (_quantise_vector, 1),
+        "host_rotate": (_rotate_vector, 1),
         "host_sparsify": (_sparsify_vector, 1),
     }
     rates = {}
@@ -66,7 +66,7 @@ def measure_gpu_rates(device: str) -> dict[str, float]:
         "gpu_copy": (lambda: on_host.to(device).cpu(), 2),
         "gpu_pass": (lambda: large * 0.5, GPU_PASS_VECTORS),
         "gpu_quantise": (_make_all_reduce("int4", x), 1),
-        "gpu_rotate": (_make_all_reduce("rotated2", x), 1),
+        "gpu_rotate": (_make_rotated_rounds(x), UPDATE_PERIOD),
         "gpu_sparsify": (lambda: compressor.compress(x[None], rng(0, "rates", 1)).encode(), 1),
         "gpu_integers": (make_pair_exchange("int4", x), 1),
         "gpu_one_bit": (make_pair_exchange("rotated1", x), 1),
@@ -121,6 +121,14 @@ def _make_all_reduce(compressor: str, x: Any) -> Job:
     return reduce
 
 
+def _make_rotated_rounds(x: Any) -> Job:
+    """Return a job of ``UPDATE_PERIOD`` rounds of two bits, after the slower first ones."""
+    reduce = _make_all_reduce("rotated2", x)
+    for _ in range(EAGER_ROUNDS):
+        reduce()
+    return lambda: [reduce() for _ in range(UPDATE_PERIOD)]
+
+
 def make_pair_exchange(compressor: str, x: "torch.Tensor") -> Job:
     """Return a job with the work on a vector that a node exchanges with one partner."""
     encoder, reference = COMPRESSORS.parse(compressor), x.new_zeros(x.shape)
@@ -156,8 +164,13 @@ def _scale_vector(x: NDArray) -> Iterator[Job]:
 
 
 @contextmanager
-def _quantise_vector(compressor: str, x: NDArray) -> Iterator[Job]:
-    yield _make_all_reduce(compressor, x)
+def _quantise_vector(x: NDArray) -> Iterator[Job]:
+    yield _make_all_reduce("int4", x)
+
+
+@contextmanager
+def _rotate_vector(x: NDArray) -> Iterator[Job]:
+    yield _make_rotated_rounds(x[: len(x) // UPDATE_PERIOD])
 
 
 @contextmanager

@@ -24,7 +24,7 @@ class Rates:
         zeromq: The same for ZeroMQ with keys.
         host_pass: Reading a vector on the host, and writing another.
         host_quantise: A rank's work in an int4 or int8 all-reduce, for the float32 vector's bytes.
-        host_rotate: The same in an all-reduce of rotated2 or rotated1.
+        host_rotate: The same with rotated2 or rotated1. With AVX2 alone, it is about half as high.
         host_sparsify: Encoding a vector with top-k or any other compressor.
         gpu_copy: Copying between a GPU and pageable memory of the host. Assumed.
         gpu_pass: As ``host_pass``, on a GPU. Assumed.
@@ -41,7 +41,7 @@ class Rates:
     zeromq: Rate = 3e8
     host_pass: Rate = 4e9
     host_quantise: Rate = 8e8
-    host_rotate: Rate = 1.1e9
+    host_rotate: Rate = 8e8
     host_sparsify: Rate = 1e9
     gpu_copy: Rate = 2.5e9
     gpu_pass: Rate = 7e11
