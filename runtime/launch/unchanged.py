@@ -25,7 +25,12 @@ import torch.distributed as dist
 from offbeat.core.errors import ConfigError, OffbeatError
 from offbeat.core.interfaces import GLOO_VARIABLE, find_interface
 from offbeat.core.logs import log
-from offbeat.runtime.distributed.peers.disk.attempts import FINAL_CODE, write_line
+from offbeat.runtime.distributed.peers.disk.attempts import (
+    FINAL_CODE,
+    INTERRUPTED,
+    read_line,
+    write_line,
+)
 from offbeat.runtime.distributed.peers.fleet.driven import find_emulation
 from offbeat.runtime.distributed.peers.group import run_links
 from offbeat.runtime.distributed.peers.group.parcels import (
@@ -205,7 +210,8 @@ class UnchangedProcess:
         if self._courier is not None and not (self._has_failed and self._is_leader):
             self._courier.close()
         problem = None if self._has_failed else self._find_metric_problem()
-        self._records.close(is_finished=not self._has_failed)
+        is_stopped = read_line(Path(self._launch.scratch, FINAL_CODE), int) == INTERRUPTED
+        self._records.close(is_finished=not (self._has_failed or is_stopped))
         if self._links is not None:
             self._links.close()
         if problem is not None:

@@ -45,6 +45,7 @@ class ScriptRecords:
             folder = Path(launch.folder) if launch.folder else None
             run_log = RunLog(folder, settings, launch.names, metrics=launch.metrics)
             self._writer = ProgressWriter(run_log, self._read_progress)
+            self._writer.stay_open_at_exit()
             if status.evaluations:
                 self._writer.note_evaluation(status.run_step)
 

@@ -76,9 +76,13 @@ class ProgressWriter:
                 log.warning("log_to(): the run's records are behind: %s", error)
             self._has_warned = True
 
+    def stay_open_at_exit(self) -> None:
+        """Leave ``close`` to a later exit handler, which knows how the script has ended."""
+        atexit.unregister(self._close_at_exit)
+
     def close(self, is_finished: bool) -> None:
         """Write once more, and close the log."""
-        atexit.unregister(self._close_at_exit)
+        self.stay_open_at_exit()
         self._stopped.set()
         self._thread.join()
         self._write()
