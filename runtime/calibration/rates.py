@@ -14,7 +14,6 @@ from numpy.typing import NDArray
 
 from offbeat.algorithms.compression import COMPRESSORS
 from offbeat.algorithms.compression.arrays import add_values
-from offbeat.algorithms.compression.entry_scales import EAGER_ROUNDS, UPDATE_PERIOD
 from offbeat.core.randomness import rng
 from offbeat.core.system import retain_memory_of_threads
 from offbeat.core.tensors import get_namespace
@@ -57,6 +56,8 @@ def measure_rates(ranks: int = 1) -> dict[str, float]:
 def measure_gpu_rates(device: str) -> dict[str, float]:
     """Return the rates of a rank that has this device to itself."""
     import torch
+
+    from offbeat.algorithms.compression.entry_scales import UPDATE_PERIOD
 
     on_host = torch.from_numpy(rng(0, "rates").standard_normal(ENTRIES, np.float32))
     x = on_host.to(device)
@@ -123,6 +124,8 @@ def _make_all_reduce(compressor: str, x: Any) -> Job:
 
 def _make_rotated_rounds(x: Any) -> Job:
     """Return a job of ``UPDATE_PERIOD`` rounds of two bits, after the slower first ones."""
+    from offbeat.algorithms.compression.entry_scales import EAGER_ROUNDS, UPDATE_PERIOD
+
     reduce = _make_all_reduce("rotated2", x)
     for _ in range(EAGER_ROUNDS):
         reduce()
@@ -170,6 +173,8 @@ def _quantise_vector(x: NDArray) -> Iterator[Job]:
 
 @contextmanager
 def _rotate_vector(x: NDArray) -> Iterator[Job]:
+    from offbeat.algorithms.compression.entry_scales import UPDATE_PERIOD
+
     yield _make_rotated_rounds(x[: len(x) // UPDATE_PERIOD])
 
 
