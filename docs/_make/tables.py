@@ -2,7 +2,6 @@
 
 import inspect
 import textwrap
-from collections import Counter
 from collections.abc import Iterable
 from importlib import import_module
 from typing import Any
@@ -25,20 +24,19 @@ def escape(text: str) -> str:
 
 
 def named() -> str:
-    """Return a table for each family of built-in parts: name, options and description."""
+    """Return a list for each family of built-in parts: its spec string and its description."""
     lines = []
     for family, registry in LISTS.items():
         if family == "algorithms":
             continue
         lines += [f"## {family.capitalize()}", ""]
-        lines += ["| Name | Options | Description |", "|---|---|---|"]
         set_by_methods = []
         for name, options, summary in registry.describe():
             if "worker side" in summary:
                 set_by_methods.append(f"`{name}`")
                 continue
-            shown = f"`{escape(options)}`" if options else ""
-            lines.append(f"| `{name}` | {shown} | {escape(summary)} |")
+            spec = f"{name}({options})" if options else name
+            lines.append(f"- `{spec}`: {' '.join(summary.split()).replace('``', '`')}")
         if set_by_methods:
             names = ", ".join(set_by_methods)
             lines += ["", f"These are the worker sides of methods, which select them: {names}."]
@@ -89,38 +87,23 @@ def find_commands(command: Any, name: str) -> dict[str, Any]:
     return found
 
 
-def list_arguments(command: Any) -> list[tuple[str, str]]:
-    """Return the name and the help text of each argument and option of a command."""
-    arguments = []
+def list_arguments(command: Any) -> list[str]:
+    """Return a command's arguments in capitals, and all names of its options."""
+    names = []
     for one in command.params:
-        if one.name != "help" and not one.hidden:
-            name = ", ".join(one.opts) if one.param_type_name == "option" else one.name
-            arguments.append((name, " ".join((one.help or "").split())))
-    return arguments
+        if one.param_type_name == "argument":
+            names.append(one.name.upper())
+        elif one.name != "help" and not one.hidden:
+            names += [*one.opts, *one.secondary_opts]
+    return names
 
 
 def commands() -> str:
-    """Return a section for every command, and one for the options that several of them share."""
-    found = find_commands(typer.main.get_command(app), "offbeat")
-    counts = Counter(argument for one in found.values() for argument in list_arguments(one))
-    shared: dict[str, str] = {}  # an option with several meanings is shared in its most common one
-    for (name, text), count in counts.most_common():
-        if count > 1 and name.startswith("--"):
-            shared.setdefault(name, text)
-    lines = []
-    for title, command in found.items():
-        lines += [f"## {title}", "", command.help or "", ""]
-        names = []
-        for name, text in list_arguments(command):
-            if shared.get(name) == text:
-                names.append(f"`{name}`")
-            else:
-                lines.append(f"- `{name}`: {text}")
-        if names:
-            lines.append(f"- [Shared](#shared-options): {', '.join(names)}")
-        lines.append("")
-    lines += ["## Shared options", ""]
-    lines += [f"- `{name}`: {text}" for name, text in sorted(shared.items())]
+    """Return a table of all commands, with their purpose and the names of their options."""
+    lines = ["| Command | Purpose | Arguments and options |", "|---|---|---|"]
+    for title, command in find_commands(typer.main.get_command(app), "offbeat").items():
+        names = " ".join(f"`{name}`" for name in list_arguments(command))
+        lines.append(f"| `{title}` | {escape(command.help)} | {names} |")
     return "\n".join(lines)
 
 
