@@ -193,8 +193,8 @@ def motef_auto(
             "rotated1". With top-k or rand-k it is their share of the entries.
         compressor: Spec string of a contractive compressor. "rotated1" sends one bit per entry.
         rate: With "measured", the factor of the optimiser's rate follows from the gradients. With
-            "fixed", it is sqrt(lam / (2 - lam)) for Adam and its relatives, as in release 0.7. By
-            default a new run measures it, and a stored run keeps its rule.
+            "fixed", it is sqrt(lam / (2 - lam)) for Adam and its relatives. By default a new run
+            measures it, and a stored run keeps its rule.
         lam: Weight of the new gradient in the momentum. By default it is 1 minus the optimiser's
             momentum, or 0.1.
     """
