@@ -210,6 +210,8 @@ class PeerLinks:
             now_s = time.monotonic()
             if now_s >= tick_s:
                 tick_s = now_s + protocol.liveness.tick_s
+                if protocol.has_started:  # a link that goes down would drop its last messages
+                    self._forward_inputs(now_s)
                 self._check_connections(now_s)
                 protocol.tick(now_s)
             if not protocol.has_started and (self.is_established or protocol.list_reachable(now_s)):

@@ -4,7 +4,8 @@ They carry the script's own collectives, and the rounds of its method through a 
 
 A machine greets each peer until all have greeted it, and the run is then *formed*. A link that goes
 down before that is an earlier process's. One that goes down afterwards ends this process at once,
-since its script may be waiting in NCCL, where no exception could reach it.
+since its script may be waiting in NCCL, where no exception could reach it. A machine that ends
+first tells the others why, so that none takes that end for the cause.
 """
 
 import os
@@ -35,12 +36,12 @@ from offbeat.runtime.network.peer_sockets import PeerAddress
 GREETING, FAREWELL, OPEN, CLOSE, PARCEL = "greeting", "farewell", "open", "close", "parcel"
 MAX_ITEM_BYTES = 2**40  # the model is not known yet, and only authorised peers can send
 MAX_START_S = 900.0  # as under torchrun
-NOTICE_S = 1.0  # for all to notice a loss, so that none takes this machine's end for the cause
+NOTICE_S = 1.0  # for the cause of a failure to reach all machines
 MAX_REASON = 500  # characters
 
 
 class Farewell(msgspec.Struct, array_like=True):
-    """A machine's script has ended with this exit code, for the reason ``why`` if it has failed."""
+    """A machine's script has ended with this exit code. ``why`` is the run's first failure."""
 
     code: int
     why: str
@@ -74,6 +75,7 @@ class RunLinks:
         self.ended: set[int] = set()
         self._is_formed = not self._peers
         self._has_failed = False
+        self._exit_timer: threading.Timer | None = None
         self._error: OffbeatError | None = None  # that keeps the run from forming
         self._channel: StageChannel | None = None
         self._peers_with_channel: set[int] = set()
@@ -185,7 +187,7 @@ class RunLinks:
             self.ended.add(node)
         else:
             code = farewell.code if farewell.code in FINAL_CODES else ComputeError.exit_code
-            self._end_process(f"{self._launch.names[node]} has failed: {farewell.why}", code)
+            self._end_process(farewell.why, code)
 
     def _end_process(self, problem: str, code: int) -> None:
         if self._has_failed:  # it is about to print its own error, or has ended already
@@ -196,7 +198,9 @@ class RunLinks:
         sys.stdout.flush()
         if self._emulation is not None:
             os._exit(code)
-        threading.Timer(NOTICE_S, os._exit, [code]).start()
+        self.send_to_all(FAREWELL, _encode_farewell(code, problem))
+        self._exit_timer = threading.Timer(NOTICE_S, os._exit, [code])
+        self._exit_timer.start()
 
     # -- The rounds --------------------------------------------------------------------------------
 
@@ -229,7 +233,8 @@ class RunLinks:
         with self.changed:
             if not self._has_failed:
                 self._has_failed = True
-                self.send_to_all(FAREWELL, _encode_farewell(code, why))
+                problem = f"{self._launch.name} has failed: {why}"
+                self.send_to_all(FAREWELL, _encode_farewell(code, problem))
 
     def close(self) -> None:
         """Unless the script has failed, wait until all have finished. Then close the links."""
@@ -238,6 +243,8 @@ class RunLinks:
                 self.send_to_all(FAREWELL, _encode_farewell(0, ""))
                 self.changed.wait_for(lambda: self.ended >= self._peers or self._has_failed)
         self.links.close()
+        if self._exit_timer is not None:  # the exit code is the cause's, and not the script's
+            self._exit_timer.join()
         if self._emulation is not None:  # the hub sends the messages at the end of this turn
             self._emulation.scheduler.script.wait(0.0)
 
