@@ -13,6 +13,7 @@ from offbeat import ConfigError
 from offbeat.runtime.advice.advise import prepare_advice, read_settings
 from offbeat.runtime.advice.script_study import Choice
 from offbeat.runtime.advice.timing import time_batch
+from offbeat.runtime.advice.workload import PROCESS_BYTES
 from offbeat.runtime.cli.commands import app
 from offbeat.runtime.experiment.components import make_fleet
 from offbeat.runtime.experiment.exchange_paths import Deployment
@@ -95,6 +96,22 @@ def test_a_model_that_is_too_large_to_train_here_never_runs(advise, monkeypatch)
     advice = advise("model.py", 2)
     assert "lacks the memory" in advice.notes[-1]
     assert advice.fleet.speeds == 1
+
+
+@pytest.mark.parametrize(("workers", "races"), [(2, True), (3, False)])
+def test_a_race_needs_the_memory_for_all_workers(tmp_path, monkeypatch, workers, races):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(
+        "offbeat.runtime.advice.workload.find_memory_limit", lambda: 2.5 * PROCESS_BYTES
+    )
+    write_model()
+    table = read_settings("model.py") | {"fleet": f"{workers} 1s", "stop": {"steps": 32}}
+    quick, request = prepare_advice(table, tmp_path / "advice", minutes=1)
+    note = "This machine lacks the memory to train all workers. Try fewer."
+    assert (note not in quick.notes) == races
+    assert (request is not None) == races
+    assert (tmp_path / "advice").exists() == races
+    assert quick.fleet.workers == workers
 
 
 def test_a_fleet_that_no_script_can_run_on_gets_the_quick_answer(advise):
