@@ -40,6 +40,7 @@ FORMATS = {  # of each release's checkpoints, the oldest first
     "c7681b32": 6,
     "f6812d40": 6,
     "4edfb115": 6,
+    "0.11.0.dev": 7,
 }
 RUNS = [(release, name) for release, runs in EXPECTED.items() for name in runs]
 WITH_ENGINES = [release for release in EXPECTED if release.endswith("/engines")]
@@ -51,6 +52,7 @@ TIE_FREE = [run for run in RUNS if run[1] in TIE_FREE_NAMES and run not in TIED]
 MIDWAY = [run for run in RUNS if run[1].startswith("midway-") and run not in TIED]
 PRESETS = [run for run in MIDWAY if "-auto-adamw" in run[1] and "shuffled" not in run[1]]
 CONVERTED = [run for run in RUNS if run[1].startswith("converted-") or "y-shuffled-auto" in run[1]]
+CONVERTED = [run for run in CONVERTED if FORMATS[run[0].split("/")[0]] < 7]
 MIDWAY = [run for run in MIDWAY if run not in CONVERTED]
 FAMILIES = ("server", "local", "compressed", "gossip", "async-gossip")
 # The true gradient of a bias before BatchNorm is zero, so Adam moves it by rounding errors alone.
@@ -261,6 +263,15 @@ def test_a_run_keeps_its_reading_of_a_table_that_is_now_refused(stored):
     assert_same_model(continued.x, expected["continued"]["x"])
     with pytest.raises(offbeat.ConfigError, match="directed"):
         offbeat.run("quadratic(6)", "dsgd", 4, 'file("~/edges.csv")')
+
+
+def test_a_run_keeps_its_reading_of_a_list_that_declares_its_edges_directed(stored):
+    folder = stored("0.11.0.dev/formats", "runs/directed-edges")
+    settings = tomllib.loads((folder / "experiment.toml").read_text())
+    assert settings["format"] == 3
+    assert "input_rules" not in settings  # that format stands for the third rules
+    assert api.read_checkpoint(folder)["format"] == 7
+    assert api.load_experiment(folder).topology.graph(0).is_directed()
 
 
 @pytest.mark.parametrize("release", ["4b9d885", "4edfb115"])

@@ -365,6 +365,7 @@ def list_special_runs():
         },
     )
     yield "ambiguous-edges", {"algorithm": "dsgd", "topology": 'file("~/edges.csv")'}
+    yield "directed-edges", {"algorithm": "gradient-push", "topology": 'file("~/arcs.txt")'}
     yield "data-file", {"task": 'logistic("~/samples.svm", batch=4)', "algorithm": "pure"}
     real = {"engine": "zmq", "pace": 0.002, "fleet": {"workers": 2, "speeds": "1..2"}}
     yield "zmq", local | real
@@ -414,6 +415,9 @@ def list_midway_runs():
         "shuffled-auto-adamw": {"algorithm": "shuffled-auto"} | adamw | tie_free,
         "delayed-nesterov-auto-adamw": {"algorithm": "delayed-nesterov-auto"} | adamw | tie_free,
         "motef-auto-adamw": {"algorithm": "motef-auto", "topology": "ring"} | adamw | tie_free,
+        "asgrad-sgd": {"algorithm": "asgrad", "optimizer": "SGD(lr=0.02, momentum=0.9)"} | tie_free,
+        "asgrad-adamax": {"algorithm": "asgrad", "optimizer": "Adamax(lr=0.01)"} | tie_free,
+        "drift": {"algorithm": "delayed-nesterov-auto(correct_drift=true)"} | adamw | tie_free,
         "async-diloco": {"algorithm": f"async-diloco({unequal})"} | slow,
         "async-diloco-compressed": {"algorithm": f"async-diloco({unequal}, {compressed})"}
         | slow
@@ -618,6 +622,7 @@ def main(only):
     rows = [f"{i % 2} 1:{i % 2 + i / 50} 2:{i % 3} 3:1\n" for i in range(24)]
     Path("samples.svm").write_text("".join(rows))
     Path("edges.csv").write_text("0,1\n1,0\n1,2\n2,3\n3,0\n")  # only one edge goes both ways
+    Path("arcs.txt").write_text("# Directed graph\n0 1\n1 2\n2 3\n3 0\n")  # from input rules 3 on
     lines = [f"{json.dumps(name)}: {json.dumps(run)}" for name, run in store_runs(only).items()]
     Path("expected.json").write_text("{\n" + ",\n".join(lines) + "\n}\n")
     for name in ADAMW_PEERS:

@@ -172,6 +172,7 @@ STORED_CASES += [(4, name) for version, name in STORED_CASES if version == 3]
 STORED_CASES += [(5, name) for version, name in STORED_CASES if version == 4]
 STORED_CASES += [(6, name) for version, name in STORED_CASES if version == 5]
 STORED_CASES += [(7, name) for version, name in STORED_CASES if version == 6]
+STORED_CASES += [(8, name) for version, name in STORED_CASES if version == 7]
 
 
 def read_stored(version, name):

@@ -1,6 +1,6 @@
 """Scripts that a release has stored in mid-training continue to the numbers of that release.
 
-Only "shuffled-auto" continues by another rule, since its own was faulty.
+Only "shuffled-auto" of a release before 0.11 continues by another rule, since its own was faulty.
 ``tests/compat/tools/write_script_states.py`` has written the fixtures.
 """
 
@@ -16,6 +16,7 @@ import torch
 from compat.tools.write_script_states import STOPPED_RUNS
 from forked_launches import launch_functions
 from gossip_ranks import save_and_load
+from packaging.version import Version
 
 import offbeat
 from offbeat.runtime.distributed.peers.disk.saved_state import StateFolder
@@ -26,11 +27,13 @@ RELEASES = sorted(
     path.name.removesuffix("-presets.pt") for path in COMPAT.glob("optimizer_states/*-presets.pt")
 )
 KEPT = [preset for preset in scripts.PRESETS if preset != "shuffled-auto"]
+WITH_MOMENTUM = [release for release in RELEASES if Version(release) >= Version("0.11.0.dev")]
 TOLERANCE = 1e-9  # a rate that differs by 1% moves these weights by more than 1e-4
 
 
-@pytest.mark.parametrize("release", RELEASES)
-@pytest.mark.parametrize("preset", KEPT)
+@pytest.mark.parametrize(
+    ("preset", "release"), [*product(KEPT, RELEASES), *product(["shuffled-auto"], WITH_MOMENTUM)]
+)
 def test_the_state_dicts_of_a_preset_continue_by_their_releases_rule(release, preset, pool):
     path = COMPAT / "optimizer_states" / f"{release}-presets.pt"
     states, expected = torch.load(path, weights_only=True)[preset]
@@ -38,7 +41,7 @@ def test_the_state_dicts_of_a_preset_continue_by_their_releases_rule(release, pr
     np.testing.assert_allclose(found, expected, rtol=0, atol=TOLERANCE)
 
 
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("release", [one for one in RELEASES if one not in WITH_MOMENTUM])
 def test_the_state_dicts_of_shuffled_auto_continue_with_momentum_at_about_its_pace(release, pool):
     path = COMPAT / "optimizer_states" / f"{release}-presets.pt"
     states, expected = torch.load(path, weights_only=True)["shuffled-auto"]
