@@ -8,9 +8,6 @@ from typing import Literal, cast
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import Registry, Spec
 
-__all__ = ["completed"]
-
-
 OptimizerUse = Literal["step", "outer", "mean", "tracked", "server"] | None
 """How a method treats the update of a run's ``optimizer``.
 

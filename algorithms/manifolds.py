@@ -10,8 +10,6 @@ from numpy.typing import NDArray
 from offbeat.algorithms.base import MANIFOLDS
 from offbeat.core.registry import PositiveInt, Spec
 
-__all__ = ["Manifold", "Sphere", "Stiefel", "flat", "sphere", "stiefel"]
-
 
 class Manifold:
     """Euclidean space, and the base class of the other manifolds."""

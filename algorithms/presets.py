@@ -11,8 +11,6 @@ from typing import Any
 from offbeat.algorithms.base import ALGORITHMS
 from offbeat.core.registry import Spec
 
-__all__: list[str] = []
-
 PRESETS = {
     **dict.fromkeys(["pure", "random", "shuffled", "shuffle-once"], "asgrad"),
     **dict.fromkeys(["delayed-nesterov", "dylu"], "delayed-nesterov-auto"),

@@ -1,3 +1,1 @@
 """Deployment: recipes for Slurm, systemd, Compose, Kubernetes, KubeRay and ssh, and a checker."""
-
-__all__: list[str] = []

@@ -7,9 +7,6 @@ from typing import NamedTuple
 
 from offbeat.core.system import limit_unsent_bytes
 
-__all__: list[str] = []
-
-
 STREAM_S = 1.5
 STREAM_ROUND_TRIPS = 20  # in addition, since TCP needs several to open its window
 MAX_STREAM_BYTES = 2**28

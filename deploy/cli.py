@@ -21,8 +21,6 @@ from offbeat.deploy.scripts import parse_script
 from offbeat.runtime.join.placement import ADDRESS
 from offbeat.runtime.network.hosts import PORT, read_hosts
 
-__all__ = ["compose", "doctor", "kuberay", "kubernetes", "slurm", "ssh", "systemd"]
-
 deploy = typer.Typer(help="Write the files that launch a run on a cluster.", no_args_is_help=True)
 DEFAULT_WIDTH = 140  # characters per line, if the output is not a terminal
 console = Console(

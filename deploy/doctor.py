@@ -43,22 +43,6 @@ from offbeat.runtime.network.routes.relay import RELAY
 from offbeat.runtime.network.transport import keys as keyring
 from offbeat.workers.tasks.torch.task_file import imported
 
-__all__ = [
-    "Finding",
-    "Found",
-    "Reached",
-    "digest",
-    "fingerprint",
-    "get_mailbox_subfolder",
-    "is_gossip",
-    "list_listening_addresses",
-    "listening",
-    "look",
-    "public_keys",
-    "this_host",
-    "versions",
-]
-
 CONNECT_S = 3.0  # connection timeout
 TRIES = 3  # connections, of which the fastest gives the latency
 MAX_CONNECTIONS = 32  # connections in parallel

@@ -38,8 +38,6 @@ from offbeat.deploy.plan import word
 from offbeat.runtime.network.hosts import Host, Hosts
 from offbeat.runtime.network.routes.mailbox_store import Letters
 
-__all__ = ["compare", "everywhere", "listen", "report"]
-
 LISTEN_S = 600.0  # how long a host listens at most, besides the time of the others' checks
 SSH_S = 90.0  # timeout of one host's checks
 SKEW_S = 1.0  # a larger clock difference gets a note; it only makes logs hard to read

@@ -8,8 +8,6 @@ import time
 from collections.abc import Iterator
 from typing import NamedTuple
 
-__all__: list[str] = []
-
 MAX_LOGINS = 8  # at a time; by default, sshd drops connections beyond ten
 # Everything else comes from the user's ssh configuration.
 SSH_OPTIONS = (

@@ -43,8 +43,6 @@ from offbeat.workers.tasks.external import ELSEWHERE, External
 from offbeat.workers.tasks.torch import device as devices
 from offbeat.workers.work.contract import OwnLoop
 
-__all__ = ["Deployment", "as_run", "checked", "image", "plan", "server_endpoint", "word"]
-
 SERVER = "server"  # the name of the server's keys
 WORD = re.compile(r"[A-Za-z0-9_./~+][A-Za-z0-9_./~+-]*")
 IMAGE = re.compile(

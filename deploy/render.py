@@ -30,8 +30,6 @@ from offbeat.deploy.resources import (
 from offbeat.deploy.scripts import ARGUMENT
 from offbeat.runtime.network.hosts import THROUGH, Host, Hosts
 
-__all__ = ["compose", "kuberay", "kubernetes", "slurm", "ssh", "systemd", "write"]
-
 # From this release on, torch has no build for CUDA 12.6. Its default build, which every release
 # has, needs a driver for CUDA 13.
 FIRST_CUDA_13_TORCH = (2, 15)

@@ -9,8 +9,6 @@ from offbeat.core.errors import ConfigError
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.memory import Role, estimate_experiment_memory
 
-__all__: list[str] = []
-
 MIN_MEMORY_MB = 4096  # that any node requests
 HEADROOM_MB = 2048  # for activations and message queues
 MARGIN = 1.3  # the estimate's largest error

@@ -13,8 +13,6 @@ from offbeat.runtime.launch.machine_settings import check_machines
 from offbeat.runtime.launch.method_options import check_method_options
 from offbeat.runtime.network.hosts import Hosts
 
-__all__: list[str] = []
-
 SECONDS = r"[1-9]\d*(\.\d+)?"
 # The options of offbeat launch that --set passes on, and their values.
 SETTINGS = {

@@ -14,8 +14,6 @@ from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.join.placement import ADDRESS
 from offbeat.workers.work.contract import OwnLoop
 
-__all__ = ["Script"]
-
 ARGUMENT = re.compile(r"([A-Za-z0-9_./~+=:,@-]|\{address\})+")  # needs no quoting in any recipe
 
 

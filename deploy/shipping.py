@@ -26,8 +26,6 @@ from offbeat.workers.tasks import TASKS
 from offbeat.workers.tasks.torch.summary import INITIAL_MODEL
 from offbeat.workers.tasks.torch.task_file import imported
 
-__all__: list[str] = []
-
 SHIPPED = "files"  # the folder for the files that the experiment reads
 DIGEST_LENGTH = 12  # characters in the name of a folder
 PROVIDED = {"offbeat", "torch", "ray"}  # packages that the Dockerfile installs by itself

@@ -1,3 +1,1 @@
 """Callbacks and a strategy for the Hugging Face and Lightning trainers."""
-
-__all__: list[str] = []

@@ -9,8 +9,6 @@ from torch import Tensor
 
 from offbeat.runtime.distributed.data.sampler import SharedBatchSampler
 
-__all__: list[str] = []
-
 
 class DDPOrderSampler(SharedBatchSampler):
     """Repeats an epoch's first samples at its end, so that all ranks have equally many.

@@ -40,7 +40,6 @@ from offbeat.runtime.distributed.place import find_place
 if TYPE_CHECKING:
     from lightning.pytorch import Callback, Trainer
 
-__all__: list[str] = []
 
 log = logging.getLogger("offbeat")
 

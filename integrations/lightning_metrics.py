@@ -12,7 +12,6 @@ from offbeat.integrations.shared_steps import SharedSteps
 if TYPE_CHECKING:
     from lightning.pytorch import Trainer
 
-__all__: list[str] = []
 
 LOG_ARGUMENTS = (
     "fx",

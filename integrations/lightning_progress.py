@@ -7,8 +7,6 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from lightning.pytorch import Trainer
 
-__all__: list[str] = []
-
 
 class FitProgress:
     """The counters of Lightning's loops, the callbacks' states and the metrics that they monitor.

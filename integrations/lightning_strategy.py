@@ -31,7 +31,6 @@ from offbeat.runtime.distributed.stages import trainer_wrappers
 if TYPE_CHECKING:
     from lightning.pytorch import LightningModule, Trainer
 
-__all__: list[str] = []  # offbeat.integrations.lightning exports the class
 
 try:
     from lightning.pytorch import Callback

@@ -13,8 +13,6 @@ from offbeat.runtime.distributed.comm.groups import open_host_group
 from offbeat.runtime.distributed.model.parameters import compute_checksums, sample_entries
 from offbeat.runtime.distributed.optimizer import DistributedOptimizer
 
-__all__: list[str] = []
-
 SAMPLED_ENTRIES = 512  # of each tensor, to notice that a hook has changed it
 ROUNDING = 1e-5  # of its largest entry; merging an adapter and taking it out again is no change
 

@@ -19,8 +19,6 @@ from offbeat.runtime.distributed.launchers import find_backend
 from offbeat.runtime.distributed.optimizer import DistributedOptimizer
 from offbeat.runtime.distributed.steppers.async_all_reduce import AsyncAllReduceStepper
 
-__all__: list[str] = []
-
 log = logging.getLogger("offbeat")
 
 STOP = "should_training_stop"

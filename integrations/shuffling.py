@@ -6,8 +6,6 @@ script. Without this, all workers would compute the same update.
 
 from typing import Any
 
-__all__: list[str] = []
-
 WORKER_STRIDE = 1_000_003  # samplers add the epoch to their seed, so workers' seeds lie far apart
 
 

@@ -30,7 +30,6 @@ from offbeat.runtime.distributed.steppers.balancing import assign_slots
 if TYPE_CHECKING:
     from transformers import Trainer
 
-__all__: list[str] = []
 
 OWNER = "DistributedTrainer"
 FLAGS = (STOP, "should_epoch_stop", "should_evaluate", "should_save")  # that need all ranks

@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from transformers import Trainer
 
-__all__: list[str] = []
 
 log = logging.getLogger("offbeat")
 

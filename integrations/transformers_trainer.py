@@ -36,7 +36,6 @@ if TYPE_CHECKING:
 
     from offbeat.topologies.convert import TopologyLike
 
-__all__: list[str] = []  # offbeat.integrations.transformers exports the class
 
 try:
     from transformers import Trainer, TrainerCallback

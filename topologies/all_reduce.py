@@ -25,8 +25,6 @@ from numpy.typing import NDArray
 
 from offbeat.core.errors import ConfigError
 
-__all__ = ["AllReduceSchedule", "Scheme", "Transfers"]
-
 Scheme = Literal["ring", "tree", "halving"]
 
 TRANSFER_BYTES = 2**20  # the size of a message at which segments aim

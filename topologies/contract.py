@@ -17,8 +17,6 @@ from offbeat.core.registry import Registry, Spec
 from offbeat.core.tables import parse_integers
 from offbeat.topologies.sizes import check_size
 
-__all__ = ["Topology", "finished", "graph_of"]
-
 MAX_CACHED_ROUNDS = 64  # matrices cached for a periodic sequence; otherwise only the latest is
 
 

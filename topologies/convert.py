@@ -31,8 +31,6 @@ from offbeat.topologies.weights import (
     weigh_directed,
 )
 
-__all__ = ["from_matrix", "from_networkx"]
-
 type Round = nx.Graph | NDArray | sparse.sparray | Topology
 type TopologyLike = Round | Sequence[Round] | Callable[[int], Round]
 

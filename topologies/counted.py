@@ -8,8 +8,6 @@ from offbeat.core.errors import ConfigError
 from offbeat.core.limits import MAX_WORKERS, check_limit, check_memory
 from offbeat.core.tables import parse_integers
 
-__all__: list[str] = []
-
 NODE_BYTES = 200  # in a networkx graph, at least
 MAX_ISOLATED = 100_000  # nodes that a file declares and never mentions
 COUNT = re.compile(r"\A((?:\s*[#%][^\n]*\n)*\s*)(\d{1,30})[ \t,;]*\n(?=\s*\S)", re.ASCII)

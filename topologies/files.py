@@ -32,8 +32,6 @@ from offbeat.topologies.formats import (
 )
 from offbeat.topologies.weights import Weights
 
-__all__ = ["ends", "file"]
-
 COLUMNS = {
     "source": ("source", "src", "from", "fromnodeid", "i", "u", "node1"),
     "target": ("target", "dst", "to", "tonodeid", "j", "v", "node2"),

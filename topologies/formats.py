@@ -23,8 +23,6 @@ from offbeat.core.tables import NUMBER, parse_integers
 from offbeat.topologies.counted import MAX_ISOLATED, NODE_BYTES
 from offbeat.topologies.weights import TOLERANCE
 
-__all__: list[str] = []
-
 EXPECTED_FORMATS = (
     'an edge is a line "i j" or "i j weight", with or without a header source,target,weight; a '
     "graph may also be GraphML, GML, GEXF, Pajek, METIS, Matrix Market, node-link JSON, or W as "

@@ -14,8 +14,6 @@ from offbeat.core.errors import ConfigError
 from offbeat.topologies.contract import TOPOLOGIES, Topology
 from offbeat.topologies.matchings import find_pairing_obstacle
 
-__all__: list[str] = []
-
 WINDOW = 64  # the rounds that stand for a sequence which never repeats
 
 

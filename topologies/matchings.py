@@ -5,8 +5,6 @@ from scipy import sparse
 
 from offbeat.topologies.contract import Topology
 
-__all__: list[str] = []
-
 
 def find_pairing_obstacle(topology: Topology) -> str | None:
     """Return why ``topology`` is no repeating sequence of matchings, or None if it is one."""

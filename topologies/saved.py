@@ -30,8 +30,6 @@ from offbeat.core.user_pickle import dump_with_folders
 from offbeat.topologies.contract import TOPOLOGIES, Topology, graph_of
 from offbeat.topologies.spectral import WINDOW
 
-__all__ = ["digest", "own", "saved", "text"]
-
 SAVED = "saved"
 PICKLE_SUFFIX = ".pickle"
 MAX_SAVED_ROUNDS = 4096  # a longer period is stored like a function

@@ -28,25 +28,6 @@ from offbeat.topologies.graphs import (
 )
 from offbeat.topologies.weights import Edges, check_connected, metropolis_pairs, pairwise
 
-__all__ = [
-    "b_connected",
-    "base",
-    "cycle",
-    "dropout",
-    "epidemic",
-    "equidyn",
-    "hyper_hypercube",
-    "matched",
-    "matching",
-    "mobile",
-    "one_peer_exponential",
-    "one_peer_hypercube",
-    "permuted",
-    "random_edge",
-    "simple_base",
-    "timed",
-]
-
 Nodes = Sequence[int]
 Part = Annotated[Any, Holds(TOPOLOGIES)]  # a spec string, or whatever ``as_topology`` converts
 Pairs = list[tuple[int, int, float]]  # (i, j, w_ij = w_ji) of one round

@@ -6,8 +6,6 @@ from typing import Any
 
 from offbeat.core.limits import MAX_EDGES, MAX_WORKERS, check_limit, check_memory
 
-__all__: list[str] = []
-
 Options = Mapping[str, Any]
 
 # Lower bounds of the memory that building takes, with arrays and with networkx or Python lists.

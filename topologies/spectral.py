@@ -17,17 +17,6 @@ from offbeat.core.errors import ConfigError
 from offbeat.core.randomness import rng
 from offbeat.topologies.contract import Topology
 
-__all__ = [
-    "consensus_length",
-    "effective_gap",
-    "facts",
-    "laplacian_ends",
-    "laplacian_range",
-    "rounds_to",
-    "slem",
-    "spectral_gap",
-]
-
 MAX_DENSE_NODES = 2000  # up to this many nodes, dense linear algebra is used
 MAX_RADIUS_NODES = 1000  # up to this many, all eigenvalues of an asymmetric matrix are computed
 EXACT = 1e-12  # entries up to this size count as zero

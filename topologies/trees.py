@@ -13,8 +13,6 @@ from offbeat.topologies.contract import TOPOLOGIES, Topology
 from offbeat.topologies.convert import build_fixed
 from offbeat.topologies.weights import Edges, Weights
 
-__all__ = ["double_binary_tree", "find_spanning_trees", "measure_height", "random_tree", "tree"]
-
 
 @TOPOLOGIES.register("tree")
 def tree(n: PositiveInt, children: PositiveInt = 2, weights: Weights = "metropolis") -> Topology:

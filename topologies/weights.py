@@ -19,23 +19,6 @@ from offbeat.core.registry import Registry
 from offbeat.topologies.contract import graph_of
 from offbeat.topologies.spectral import laplacian_ends
 
-__all__ = [
-    "Edges",
-    "Parallel",
-    "attribute",
-    "best_constant",
-    "check",
-    "check_connected",
-    "lazy",
-    "max_degree",
-    "metropolis",
-    "metropolis_pairs",
-    "pairwise",
-    "uniform",
-    "weigh",
-    "with_diagonal",
-]
-
 MAX_SCALINGS, SCALING_TOLERANCE = 20_000, 1e-14
 WEIGHTS = Registry("weights")
 TOLERANCE = 1e-9  # of sums of rows and columns, and of symmetry

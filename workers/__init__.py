@@ -1,3 +1,1 @@
 """What a worker is: its data, its task, its local update rule, its speed and its links."""
-
-__all__: list[str] = []

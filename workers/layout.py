@@ -10,7 +10,6 @@ from offbeat.workers.tasks.isolation import guarded
 if TYPE_CHECKING:
     from torch import nn
 
-__all__: list[str] = []
 
 EMBEDDING_NAME = re.compile(r"(emb\w*|wte|wpe)\.weight$")
 

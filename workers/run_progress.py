@@ -5,8 +5,6 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import NamedTuple
 
-__all__: list[str] = []
-
 PROGRESS = "run.progress"  # the server input that holds a job's ``RunProgress``, in float64
 
 

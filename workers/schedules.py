@@ -23,7 +23,6 @@ from offbeat.workers.work.optimizers.factories import (
 if TYPE_CHECKING:
     from torch.optim import Optimizer
 
-__all__ = ["LRSchedule", "cosine_schedule", "step_schedule", "warmup_schedule"]
 
 SCHEDULES = Registry("scheduler")
 UNITS = ("steps", "epochs")

@@ -29,8 +29,6 @@ from offbeat.core.registry import Positive
 from offbeat.topologies import Topology
 from offbeat.topologies.spectral import laplacian_range
 
-__all__ = ["Accelerated", "Adom", "AdomPlus"]
-
 
 class Accelerated(Gossip):
     """Base class of ADOM and ADOM+, which derives step sizes from the task and the graph.

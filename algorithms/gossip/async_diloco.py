@@ -40,8 +40,6 @@ from offbeat.core.errors import ConfigError
 from offbeat.core.registry import Fraction, NonNegativeInt, Positive, PositiveInt
 from offbeat.topologies.all_reduce import Scheme
 
-__all__ = ["async_diloco"]
-
 Weights = Literal["steps", "equal"]
 StepPair = Annotated[list[NonNegativeInt], Field(min_length=2, max_length=2)]
 

@@ -20,8 +20,6 @@ from offbeat.algorithms.gossip.contract import ELEMENTWISE, Channel, Gossip, Nod
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import Positive, Share
 
-__all__ = ["Cedas", "cedas"]
-
 LARGE = 2**20  # a model size at which every sparsifier drops something
 
 

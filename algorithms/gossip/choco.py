@@ -20,8 +20,6 @@ from offbeat.algorithms.compression import Compressor
 from offbeat.algorithms.gossip.contract import ELEMENTWISE, Channel, Gossip, Node
 from offbeat.core.registry import Positive
 
-__all__ = ["Choco", "choco", "safe_gamma"]
-
 
 class Choco(Gossip):
     """CHOCO-SGD. With ``overlap``, messages travel while the next gradient is computed."""

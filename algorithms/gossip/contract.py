@@ -50,8 +50,6 @@ from offbeat.core.registry import Spec
 from offbeat.topologies import Topology
 from offbeat.topologies.all_reduce import Scheme
 
-__all__ = ["Channel", "Gossip", "NeighbourChannel", "Node", "own_gossip"]
-
 Points = NDArray | tuple[NDArray, ...]
 """The point or points at which to compute gradients. Several points share one minibatch."""
 

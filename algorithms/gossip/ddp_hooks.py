@@ -9,8 +9,6 @@ from typing import Literal, NamedTuple
 
 from offbeat.core.errors import ConfigError
 
-__all__: list[str] = []
-
 HookName = Literal["bf16", "powersgd"]
 
 DEFAULT_RANK = 4

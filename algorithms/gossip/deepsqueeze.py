@@ -14,8 +14,6 @@ from offbeat.algorithms.compression import Compressor
 from offbeat.algorithms.gossip.contract import Channel, Gossip, Node
 from offbeat.core.registry import Positive
 
-__all__ = ["DeepSqueeze", "deepsqueeze"]
-
 
 class DeepSqueeze(Gossip):
     """D-SGD with compressed models and error compensation."""

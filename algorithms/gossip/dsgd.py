@@ -17,8 +17,6 @@ from offbeat.algorithms.base import ALGORITHMS
 from offbeat.algorithms.gossip.contract import ELEMENTWISE, Channel, Gossip, Node
 from offbeat.core.registry import Fraction, Positive
 
-__all__ = ["ADPSGD", "DSGD", "ad_psgd", "dsgd"]
-
 Order = Literal["adapt-then-combine", "combine-then-adapt"]
 
 

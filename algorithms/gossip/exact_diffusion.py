@@ -13,8 +13,6 @@ from offbeat.algorithms.base import ALGORITHMS
 from offbeat.algorithms.gossip.contract import ELEMENTWISE, Channel, Gossip, Node
 from offbeat.core.registry import Positive
 
-__all__ = ["ExactDiffusion", "exact_diffusion"]
-
 
 class ExactDiffusion(Gossip):
     """Exact diffusion (D2) with learning rate ``lr``. It needs a fixed, symmetric graph."""

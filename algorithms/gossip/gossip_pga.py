@@ -19,8 +19,6 @@ from offbeat.algorithms.gossip.dsgd import DSGD
 from offbeat.core.registry import Positive, PositiveInt
 from offbeat.topologies.all_reduce import Scheme
 
-__all__ = ["GossipPGA"]
-
 
 class GossipPGA(DSGD):
     """D-SGD with a periodic global average.

@@ -19,8 +19,6 @@ from offbeat.core.errors import ConfigError
 from offbeat.core.registry import Fraction, Positive, Share
 from offbeat.core.tensors import get_namespace
 
-__all__ = ["Innovation"]
-
 
 class Innovation(Gossip):
     """Consensus + innovations: D-SGD with decaying step sizes, for objectives with saddle points.

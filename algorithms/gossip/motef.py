@@ -54,8 +54,6 @@ from offbeat.algorithms.gossip.contract import ELEMENTWISE, Channel, Node, Track
 from offbeat.core.registry import Positive, Share
 from offbeat.topologies import Topology
 
-__all__ = ["MoTEF", "MoTEFVR", "beer", "motef", "motef_auto", "motef_vr"]
-
 TYPICAL_SIZE = 10**6  # of a model
 # These were found on quadratics whose entries have very unequal sizes.
 RISKY_GAMMA_RATIO = 2  # to the derived gamma; above it, some graph diverges

@@ -31,8 +31,6 @@ from offbeat.core.registry import Positive
 from offbeat.topologies import Topology
 from offbeat.topologies.matchings import find_pairing_obstacle
 
-__all__ = ["motef_pairs"]
-
 
 class PairMoTEF(AutoMoTEF):
     """The steps of "motef-auto", on channels that two partners share."""

@@ -22,8 +22,6 @@ from offbeat.algorithms.base import ALGORITHMS
 from offbeat.algorithms.gossip.contract import ELEMENTWISE, Channel, Gossip, Node
 from offbeat.core.registry import Fraction, Positive
 
-__all__ = ["NoLoCo", "noloco"]
-
 
 class NoLoCo(Gossip):
     """An outer momentum step that averages updates and models with one partner."""

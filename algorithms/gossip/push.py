@@ -24,8 +24,6 @@ from offbeat.algorithms.gossip.contract import ELEMENTWISE, Channel, Gossip, Nod
 from offbeat.core.registry import Positive
 from offbeat.core.tensors import get_namespace
 
-__all__ = ["GradientPush", "gradient_push"]
-
 RESERVE = 0.5
 
 

@@ -18,8 +18,6 @@ from offbeat.algorithms.base import ALGORITHMS
 from offbeat.algorithms.gossip.contract import ELEMENTWISE, Channel, Gossip, Node
 from offbeat.core.registry import Fraction, Positive
 
-__all__ = ["QuasiGlobalDSGD"]
-
 
 class QuasiGlobalDSGD(Gossip):
     """D-SGD with quasi-global momentum, for workers with very different data.

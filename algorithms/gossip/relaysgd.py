@@ -25,8 +25,6 @@ from offbeat.core.tensors import get_namespace
 from offbeat.topologies import Topology
 from offbeat.topologies.trees import find_spanning_trees, measure_height
 
-__all__ = ["RelaySGD"]
-
 CHANNELS = {"sum 0": 0, "count 0": 0, "sum 1": 1, "count 1": 1}  # and the tree of each
 
 

@@ -20,8 +20,6 @@ from offbeat.algorithms.base import ALGORITHMS
 from offbeat.algorithms.gossip.contract import ELEMENTWISE, Channel, Gossip, Node
 from offbeat.core.registry import Positive, Share
 
-__all__ = ["GraphScaffnew"]
-
 
 class GraphScaffnew(Gossip):
     """Decentralised Scaffnew: converges exactly while skipping communication in most rounds.

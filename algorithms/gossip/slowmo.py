@@ -19,8 +19,6 @@ from offbeat.algorithms.gossip.gossip_pga import GossipPGA
 from offbeat.core.registry import Fraction, Positive, PositiveInt
 from offbeat.topologies.all_reduce import Scheme
 
-__all__ = ["SlowMo"]
-
 
 class SlowMo(GossipPGA):
     """D-SGD with a periodic global average and slow momentum on it.

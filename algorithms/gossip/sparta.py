@@ -19,8 +19,6 @@ from offbeat.algorithms.base import ALGORITHMS
 from offbeat.algorithms.gossip.contract import ELEMENTWISE, Channel, Gossip, Node
 from offbeat.core.registry import Positive, Share
 
-__all__ = ["Sparta"]
-
 
 class Sparta(Gossip):
     """D-SGD that averages a random share of the coordinates in each round.

@@ -23,8 +23,6 @@ from offbeat.algorithms.gossip.contract import ELEMENTWISE, Channel, Node, Track
 from offbeat.algorithms.gossip.dsgd import Order
 from offbeat.core.registry import Fraction, Positive
 
-__all__ = ["DSGT", "dsgt", "momentum_tracking"]
-
 
 class DSGT(Tracking):
     """Tracks the workers' mean gradient, or their mean momentum if ``momentum`` is not zero."""

@@ -17,8 +17,6 @@ from offbeat.algorithms.server.contract import ALGORITHMS, Server, find_smoothne
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import Positive
 
-__all__ = ["Adiana"]
-
 NETWORK_SMOOTH = 5.0  # default L for neural networks; small ones train with 5 but not with 1
 
 

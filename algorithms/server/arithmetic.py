@@ -8,8 +8,6 @@ from numpy.typing import NDArray
 from offbeat.core.array_types import Array
 from offbeat.core.tensors import apply_in_pieces, is_tensor
 
-__all__: list[str] = []
-
 
 def divide[ArrayT: Array](vector: ArrayT, number: float) -> ArrayT:
     """Return ``vector / number``. With a number on the host, CUDA multiplies by its reciprocal."""

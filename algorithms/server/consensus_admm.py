@@ -14,8 +14,6 @@ from offbeat.algorithms.server.cohorts import Cohorts
 from offbeat.algorithms.server.contract import ALGORITHMS, Server
 from offbeat.core.registry import Positive
 
-__all__ = ["ConsensusADMM"]
-
 
 class ConsensusADMM(Cohorts):
     """Consensus ADMM: needs few rounds, but each worker solves a whole subproblem in each.

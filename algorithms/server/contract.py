@@ -22,8 +22,6 @@ from offbeat.core.registry import Spec
 if TYPE_CHECKING:
     from offbeat.algorithms.server.neurons import NeuronLayout
 
-__all__ = ["Algorithm", "Server", "Update", "of_local_steps"]
-
 
 class Update(Protocol):
     """The result of one job."""

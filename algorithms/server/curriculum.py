@@ -27,8 +27,6 @@ from offbeat.algorithms.server.cohorts import Cohorts
 from offbeat.algorithms.server.contract import ALGORITHMS, Server
 from offbeat.core.registry import Positive, PositiveInt, Share
 
-__all__ = ["Curriculum", "first"]
-
 Order = Literal["easy", "hard", "random"]
 
 

@@ -43,8 +43,6 @@ from offbeat.algorithms.server.forecast import Forecast
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import Fraction, NonNegativeInt, Positive, PositiveInt
 
-__all__ = ["Fragments", "decoupled_diloco", "streaming_diloco"]
-
 Merge = Literal["mean", "radial-directional"]
 
 

@@ -25,8 +25,6 @@ from offbeat.algorithms.server.method import (
 )
 from offbeat.core.registry import Positive, PositiveInt
 
-__all__ = ["DelayAdaptive", "delay_adaptive"]
-
 
 @dataclass
 class DelayAdaptive(Rule):

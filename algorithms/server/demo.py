@@ -27,8 +27,6 @@ from offbeat.algorithms.server.local_sgd import windows
 from offbeat.algorithms.server.method import BarrierMean, Method, Rule, StepSize
 from offbeat.core.registry import Positive, PositiveInt, Share
 
-__all__ = ["OnlySigns", "demo"]
-
 
 @dataclass
 class OnlySigns(Rule):

@@ -25,8 +25,6 @@ from numpy.typing import NDArray
 from offbeat.algorithms.server.contract import ALGORITHMS, Algorithm, Server, Update
 from offbeat.core.registry import Fraction, Positive, Share
 
-__all__ = ["DiPaCo"]
-
 
 class DiPaCo(Algorithm):
     """DiPaCo: each module takes an outer Nesterov step on the updates of the paths through it.

@@ -22,8 +22,6 @@ from offbeat.algorithms.server.contract import ALGORITHMS, Algorithm, Server, Up
 from offbeat.algorithms.server.forecast import Forecast
 from offbeat.core.registry import Fraction, Positive
 
-__all__ = ["Eager", "eager_diloco"]
-
 
 class Eager(Algorithm):
     """DiLoCo with eager updates. The server tracks each worker's model and outer momentum."""

@@ -17,8 +17,6 @@ from offbeat.algorithms.server.contract import ALGORITHMS, LOCAL, Algorithm, Ser
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import Positive, PositiveInt, Share
 
-__all__ = ["ElasticAveraging"]
-
 DEFAULT_PERIOD = 10
 TOTAL_PULL = 0.9  # n alpha in the authors' experiments
 

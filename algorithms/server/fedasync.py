@@ -12,8 +12,6 @@ from offbeat.algorithms.server.contract import ALGORITHMS
 from offbeat.algorithms.server.method import Finisher, Method, Schedule, StalenessWeight, StepSize
 from offbeat.core.registry import NonNegative, NonNegativeInt, Positive
 
-__all__ = ["fedasync"]
-
 
 @ALGORITHMS.register("fedasync")
 def fedasync(

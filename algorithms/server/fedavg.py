@@ -29,8 +29,6 @@ from offbeat.algorithms.server.method import BarrierMean, Method, Plan, Rule, St
 from offbeat.algorithms.server.outer import Adam, Momentum
 from offbeat.core.registry import Fraction, Positive, PositiveInt
 
-__all__ = ["fedadam", "fedavg", "fedavgm"]
-
 
 class FederatedRounds(Method):
     """Synchronous rounds of any work, by default of local steps."""

@@ -16,8 +16,6 @@ from offbeat.algorithms.server.method import (
 )
 from offbeat.core.registry import NonNegative, Positive, PositiveInt
 
-__all__ = ["fedbuff"]
-
 
 @ALGORITHMS.register("fedbuff")
 def fedbuff(*, lr: Positive = 0.1, buffer: PositiveInt = 8, power: NonNegative = 0.5) -> Method:

@@ -17,8 +17,6 @@ from offbeat.algorithms.server.contract import ALGORITHMS, Server, find_smoothne
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import Positive, PositiveInt, Share
 
-__all__ = ["FiveGCS"]
-
 
 class FiveGCS(Cohorts):
     """5GCS: accelerated primal-dual federated learning, for strongly convex tasks.

@@ -11,8 +11,6 @@ from typing import NamedTuple
 
 from numpy.typing import NDArray
 
-__all__ = ["Forecast"]
-
 
 class Forecast(NamedTuple):
     """The next model ``base - scale * update``, where ``scale`` may differ between ranges.

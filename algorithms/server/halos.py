@@ -24,8 +24,6 @@ from offbeat.algorithms.server.outer import DelayedNesterov
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import Fraction, Positive, PositiveInt
 
-__all__ = ["Halos", "halos"]
-
 
 class Halos(Algorithm):
     """Regional servers below a global one. ``halos`` builds it and describes the options.

@@ -27,8 +27,6 @@ from offbeat.algorithms.server.outer import Momentum
 from offbeat.core.registry import Fraction, Positive
 from offbeat.core.shared_options import expand_options
 
-__all__ = ["Align", "aligned", "heloco"]
-
 KEEP = 0.2
 SHRINK = 0.5
 MAX_SHRINK = 0.5

@@ -27,8 +27,6 @@ from offbeat.algorithms.server.cohorts import Cohorts
 from offbeat.algorithms.server.contract import ALGORITHMS, Server
 from offbeat.core.registry import Positive, PositiveInt
 
-__all__ = ["Subnetworks", "dealt"]
-
 KEYS = 2**24  # keys are sent as float32, which represents integers up to this exactly
 
 

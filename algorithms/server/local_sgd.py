@@ -60,21 +60,6 @@ from offbeat.topologies.all_reduce import Scheme
 if TYPE_CHECKING:
     from offbeat.algorithms.gossip.allreduce import AllReduceSGD
 
-__all__ = [
-    "Delayed",
-    "LocalUpdates",
-    "LookAhead",
-    "ShardSampling",
-    "Windows",
-    "async_local_sgd",
-    "delayed_nesterov",
-    "delayed_nesterov_dylu",
-    "diloco",
-    "local_sgd",
-    "look_ahead",
-    "optimiser",
-    "windows",
-]
 
 Grace = Annotated[float, Field(ge=0)]  # inf waits for all workers
 Outer = Literal["sgd", "momentum", "nesterov", "adam"]

@@ -15,8 +15,6 @@ from offbeat.algorithms.server.contract import ALGORITHMS, Server
 from offbeat.algorithms.server.reduced import PAGE
 from offbeat.core.registry import Positive, PositiveInt, Share
 
-__all__ = ["ByzMarina"]
-
 
 class ByzMarina(PAGE):
     """Byz-VR-MARINA-PP: MARINA with robust aggregation and clipped gradient differences.

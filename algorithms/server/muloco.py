@@ -21,8 +21,6 @@ from offbeat.algorithms.server.method import BarrierMean, Method, StepSize
 from offbeat.algorithms.server.outer import Momentum
 from offbeat.core.registry import Fraction, Positive
 
-__all__ = ["muloco"]
-
 
 def _compress(work: str) -> str:
     return f'compressed("layerwise(statistical)", "{work}", feedback="ef14(decay=0.9)")'

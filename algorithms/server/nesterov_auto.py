@@ -31,8 +31,6 @@ from offbeat.algorithms.server.method import Method, set_compressor
 from offbeat.algorithms.server.outer import DelayedNesterov
 from offbeat.core.registry import Positive
 
-__all__ = ["delayed_nesterov_auto"]
-
 MAX_COUNTED_WORKERS = 64
 CONTROL_BLEND = 0.5  # the weight of the latest job in a control variate
 BALANCED_TOLERANCE = 2.0  # the ratio of step times that whole micro-batches may leave

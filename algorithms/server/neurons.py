@@ -8,8 +8,6 @@ from numpy.typing import NDArray
 
 from offbeat.algorithms.compression.coding import words
 
-__all__: list[str] = []
-
 
 class Axis(NamedTuple):
     """An axis of one of the model's tensors."""

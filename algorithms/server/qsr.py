@@ -15,8 +15,6 @@ from offbeat.algorithms.server.contract import ALGORITHMS, Server
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import NonNegative, PositiveInt
 
-__all__ = ["QuadraticSynchronization"]
-
 
 class QuadraticSynchronization(Cohorts):
     """Local SGD or AdamW with rounds that grow longer as the local learning rate decays.

@@ -21,8 +21,6 @@ from offbeat.algorithms.server.robust import combining
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import Holds, NonNegativeInt, Positive, PositiveInt, Share
 
-__all__ = ["Ranking", "ranked"]
-
 
 @dataclass
 class Ranking:

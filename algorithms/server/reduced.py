@@ -20,8 +20,6 @@ from offbeat.algorithms.server.contract import ALGORITHMS, Server
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import Positive, PositiveInt, Share
 
-__all__ = ["LSVRG", "PAGE"]
-
 
 class LSVRG(Cohorts):
     """L-SVRG: converges exactly from stochastic gradients, using an occasionally refreshed anchor.

@@ -18,8 +18,6 @@ from offbeat.algorithms.server.method import (
 )
 from offbeat.core.registry import Positive, PositiveInt
 
-__all__ = ["rennala"]
-
 
 @ALGORITHMS.register("rennala")
 def rennala(*, lr: Positive = 0.1, batch: PositiveInt = 8) -> Method:

@@ -22,8 +22,6 @@ from offbeat.algorithms.server.method import (
 )
 from offbeat.core.registry import Positive
 
-__all__ = ["Rescale", "rescaled"]
-
 
 @dataclass
 class Rescale(Rule):

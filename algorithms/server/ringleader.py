@@ -22,8 +22,6 @@ from numpy.typing import NDArray
 from offbeat.algorithms.server.contract import ALGORITHMS, Algorithm, Server, Update
 from offbeat.core.registry import Positive
 
-__all__ = ["GradientTable", "Ringleader", "ringleader"]
-
 
 @dataclass
 class GradientTable:

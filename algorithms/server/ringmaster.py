@@ -10,8 +10,6 @@ R = max(1, ceil(sigma^2 / eps)) is UNVERIFIED.
 from offbeat.algorithms.server.contract import ALGORITHMS, Algorithm, Server, Update
 from offbeat.core.registry import Positive, PositiveInt
 
-__all__ = ["Ringmaster", "ringmaster"]
-
 
 class Ringmaster(Algorithm):
     """Asynchronous SGD with a staleness threshold. ``ringmaster`` describes the arguments."""

@@ -25,8 +25,6 @@ from offbeat.algorithms.server.method import BarrierMean, Combine, Method
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import Holds, Positive
 
-__all__ = ["ClippedDifferences", "combining", "robust"]
-
 
 @dataclass
 class ClippedDifferences:

@@ -23,8 +23,6 @@ from offbeat.algorithms.server.contract import ALGORITHMS, Server
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import NonNegative, Positive, PositiveInt
 
-__all__ = ["SampledSGD", "constants", "optimal_batch", "step_size"]
-
 Draw = Literal["uniform", "curvature"]
 
 

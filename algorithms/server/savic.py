@@ -16,8 +16,6 @@ from offbeat.algorithms.server.cohorts import Cohorts
 from offbeat.algorithms.server.contract import ALGORITHMS, Server
 from offbeat.core.registry import Fraction, Positive, PositiveInt
 
-__all__ = ["Savic"]
-
 Statistic = Literal["rmsprop", "oasis"]
 
 

@@ -11,8 +11,6 @@ from offbeat.algorithms.server.cohorts import Cohorts
 from offbeat.algorithms.server.contract import ALGORITHMS, Server
 from offbeat.core.registry import Positive, Share
 
-__all__ = ["Scaffnew"]
-
 
 class Scaffnew(Cohorts):
     """Scaffnew: averages all workers' models after a Geometric(p) number of corrected local steps.

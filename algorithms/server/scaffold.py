@@ -10,8 +10,6 @@ from offbeat.algorithms.server.cohorts import Cohorts
 from offbeat.algorithms.server.contract import ALGORITHMS, Server
 from offbeat.core.registry import Positive, PositiveInt
 
-__all__ = ["Scaffold"]
-
 
 class Scaffold(Cohorts):
     """SCAFFOLD: federated averaging with control variates c_i against client drift.

@@ -14,8 +14,6 @@ from offbeat.algorithms.server.cohorts import Cohorts
 from offbeat.algorithms.server.contract import ALGORITHMS, Server
 from offbeat.core.registry import NonNegative, Positive, PositiveInt
 
-__all__ = ["ClippedRounds", "PermutedRounds"]
-
 
 class ClippedRounds(Cohorts):
     """Clip-LocalGDJ: local steps and a clipped server step, for (L0, L1)-smooth objectives.

@@ -14,8 +14,6 @@ level with the slowest. The default bound is our choice.
 from offbeat.algorithms.server.contract import ALGORITHMS, Algorithm, Server, Update
 from offbeat.core.registry import NonNegativeInt, Positive
 
-__all__ = ["StaleSynchronous"]
-
 
 class StaleSynchronous(Algorithm):
     """Stale-synchronous parallel SGD: fast workers wait once they lead by too many steps.

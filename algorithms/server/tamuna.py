@@ -14,8 +14,6 @@ from offbeat.algorithms.server.contract import ALGORITHMS, Server
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import Positive, PositiveInt, Share
 
-__all__ = ["Tamuna", "owned"]
-
 
 def owned(row: int, cohort: int, owners: int, d: int) -> NDArray:
     """Return the coordinates that one row of TAMUNA's ownership template selects.

@@ -1,3 +1,1 @@
 """``offbeat launch --hosts``, which drives the ssh recipe and the doctor from one command."""
-
-__all__: list[str] = []

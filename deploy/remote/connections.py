@@ -16,8 +16,6 @@ from pathlib import Path
 from offbeat.core.temp_folders import open_temp_folder
 from offbeat.deploy.logins import SSH, SSH_FAILED, Login, run_login
 
-__all__: list[str] = []
-
 IDLE_S = 30  # after which a connection ends by itself, as when this command was killed
 CLOSE_S = 10.0
 JUMP_S = 60.0

@@ -64,8 +64,6 @@ from offbeat.runtime.network.hosts import Hosts
 from offbeat.runtime.run.lock import RunLock
 from offbeat.runtime.run.loop_folder import FILES_OF_OTHER_RUNS
 
-__all__: list[str] = []
-
 RECORD = "launch.toml"
 HOST_FOLDER = "offbeat-runs"  # in the home folder of each host
 

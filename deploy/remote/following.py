@@ -42,8 +42,6 @@ from offbeat.runtime.run.loop_evaluations import EVALUATIONS
 from offbeat.runtime.run.loop_folder import read_machines
 from offbeat.runtime.run.records import read_lines
 
-__all__: list[str] = []
-
 RECIPE = "ssh"  # in the run folder: launch.sh, and each node's records
 RECONNECT_S = 3.0
 RECORDS_S, MAX_RECORDS_S = 2.0, 60.0  # between two copies; longer if a copy takes long

@@ -21,8 +21,6 @@ from offbeat.runtime.network.hosts import (
     read_hosts,
 )
 
-__all__: list[str] = []
-
 LOCALHOST = "localhost"
 MAX_SLOTS_AFTER_COLON = 16  # a larger number is probably meant as a port
 FILE_NAME = re.compile(r".*/.*|.*\.(toml|txt|csv|cfg|list|ya?ml|json)|(host|machine)(s|_?file)")

@@ -7,8 +7,6 @@ from offbeat.core.atomic_files import write_atomically
 from offbeat.core.errors import StorageError
 from offbeat.deploy.remote.launcher import HostError, Launcher
 
-__all__: list[str] = []
-
 WEIGHTS = "model.safetensors"
 
 

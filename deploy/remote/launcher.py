@@ -22,9 +22,6 @@ from offbeat.deploy.logins import MAX_LOGINS, is_dropped, iterate_tries
 from offbeat.deploy.remote.connections import SharedConnections
 from offbeat.deploy.remote.working_copy import HostListing, parse_listing
 
-__all__: list[str] = []
-
-
 NodeStatus = Literal["running", "closed", "dead", "missing", "unreachable"]
 RUNNING: Final = "running"
 CLOSED: Final = "closed"  # its script still runs, but has finished its training or its timing

@@ -9,8 +9,6 @@ from offbeat.deploy.logins import run_login
 from offbeat.deploy.remote.driver import HOST_FOLDER, read_launch_record
 from offbeat.deploy.remote.following import RECIPE, show_line
 
-__all__: list[str] = []
-
 REMOVE_S = 60.0
 
 

@@ -47,8 +47,6 @@ from offbeat.runtime.distributed.peers.fleet.timed import (
 )
 from offbeat.runtime.network.hosts import Hosts
 
-__all__: list[str] = []
-
 RATES_S = 300.0  # the timeout for a host's rates
 RATES_PREFIX = "offbeat-rates "  # a login script may print other lines
 MAX_RECONNECTS = 3

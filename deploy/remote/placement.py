@@ -15,8 +15,6 @@ from offbeat.deploy.render import FIRST_PORT, PORTS
 from offbeat.runtime.launch.supervisor import LOOPBACK
 from offbeat.runtime.network.hosts import PORT, Hosts, from_table
 
-__all__: list[str] = []
-
 PORT_TRIES = 100
 
 

@@ -17,8 +17,6 @@ from offbeat.deploy.logins import MAX_LOGINS, Login, run_login
 from offbeat.deploy.remote.connections import read_ssh_settings
 from offbeat.deploy.remote.variables import write_exports
 
-__all__: list[str] = []
-
 PROBE_S = 90.0
 OWN_OFFBEAT = (sys.executable, "-P", "-m", "offbeat")
 DESCRIBE_HOST = """

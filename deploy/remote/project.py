@@ -15,8 +15,6 @@ from offbeat.runtime.launch.project.files import count_bytes, list_project_files
 from offbeat.runtime.launch.project.ignore_rules import find_project_root, is_home
 from offbeat.runtime.launch.project.script_files import list_relative_paths, name_entries
 
-__all__: list[str] = []
-
 PACKAGING_FILES = ("pyproject.toml", "setup.py", "setup.cfg")
 
 

@@ -14,8 +14,6 @@ from offbeat.deploy.remote.measuring import TemporaryDriver
 from offbeat.deploy.remote.request import HostsRequest
 from offbeat.runtime.distributed.peers.fleet.timed import TimingEntry
 
-__all__: list[str] = []
-
 
 class RacingDriver(TemporaryDriver):
     """Runs a request several times, with different options of ``offbeat launch``."""

@@ -13,8 +13,6 @@ from offbeat.deploy.remote.variables import write_wrapper_call
 from offbeat.runtime.launch.method_options import METHOD_OPTIONS
 from offbeat.runtime.launch.modules import MODULE_FLAG
 
-__all__: list[str] = []
-
 
 @dataclass(frozen=True, kw_only=True)
 class HostsRequest:

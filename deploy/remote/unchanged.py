@@ -9,8 +9,6 @@ from offbeat.deploy.remote.following import KILLED, STOPPED, RunFollower, show_l
 from offbeat.deploy.remote.launcher import ALIVE, SUCCEEDED, UNREACHABLE, ExitCode, NodeState
 from offbeat.runtime.launch.supervisor import INTERRUPTED
 
-__all__: list[str] = []
-
 SETTLE_S = 5.0  # after a failure, for the other nodes to report theirs, which may be its cause
 
 

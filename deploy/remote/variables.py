@@ -11,8 +11,6 @@ from offbeat.runtime.launch.project.files import Listing
 from offbeat.runtime.launch.project.names import CONFIG_SUFFIXES
 from offbeat.runtime.launch.project.script_files import MAX_CONFIG_BYTES
 
-__all__: list[str] = []
-
 WRAPPER = "environment.sh"  # beside a node's keys, since the values may be secrets too
 NAME = re.compile(r"[A-Za-z_]\w*", re.ASCII)
 # In Python's os.environ and os.getenv, and in the configuration files of Hydra and others.

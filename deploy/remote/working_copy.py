@@ -19,8 +19,6 @@ from typing import IO, NamedTuple
 
 from offbeat.runtime.launch.project.files import Listing
 
-__all__: list[str] = []
-
 SENT, SOURCES, REMOVED = "sent", "sources", "removed"  # the lists in an update's archive
 
 

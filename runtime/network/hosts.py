@@ -16,8 +16,6 @@ from offbeat.core.toml_files import load_toml
 from offbeat.runtime.network.protocol.wire import MAX_STREAMS
 from offbeat.runtime.network.routes.direct import STREAMS
 
-__all__ = ["Host", "HostNode", "Hosts", "endpoint", "from_table", "matching", "name", "read_hosts"]
-
 PORT = 5555
 MAX_HOSTS = 4096
 MAX_SLOTS = 128  # per host

@@ -12,8 +12,6 @@ from numpy.typing import NDArray
 from offbeat.core.errors import ConfigError
 from offbeat.core.text_files import read_bytes
 
-__all__: list[str] = []
-
 BATCHES = {"train": [f"data_batch_{number}" for number in range(1, 6)], "test": ["test_batch"]}
 IMAGE_SHAPE = (3, 32, 32)
 IMAGE_BYTES = 3 * 32 * 32

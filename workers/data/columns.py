@@ -18,7 +18,6 @@ from offbeat.workers.data.csv_files import read_frame
 if TYPE_CHECKING:
     import pandas as pd
 
-__all__ = ["is_number", "read_csv", "read_parquet"]
 
 Columns = tuple[NDArray, NDArray, NDArray | None]  # features, labels, the partition column
 

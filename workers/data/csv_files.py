@@ -23,7 +23,6 @@ from offbeat.core.text_files import read_text
 if TYPE_CHECKING:
     import pandas as pd
 
-__all__: list[str] = []
 
 # What pandas reads as missing, except "None", which is a common name of a class.
 MISSING = (

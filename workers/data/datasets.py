@@ -25,8 +25,6 @@ from offbeat.core.text_files import READ_ERRORS, get_suffix, open_utf8
 from offbeat.workers.data import hub, idx, images, leaf
 from offbeat.workers.data.columns import is_number, read_csv, read_parquet
 
-__all__ = ["Rows", "inside", "load", "read"]
-
 BUNDLED = {
     "breast_cancer": "569 tumours, 30 measurements, 2 classes",
     "digits": "1,797 images of 8x8 pixels, 10 classes",

@@ -15,8 +15,6 @@ import msgspec
 from offbeat.core.errors import ConfigError, suggest_name
 from offbeat.core.logs import log
 
-__all__ = ["Known", "fetch", "place"]
-
 HUB = "hf:"
 ENDPOINT = "https://huggingface.co"
 CACHE = "~/.cache/offbeat/hf"

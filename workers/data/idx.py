@@ -11,8 +11,6 @@ from numpy.typing import NDArray
 from offbeat.core.errors import ConfigError
 from offbeat.core.text_files import read_bytes
 
-__all__: list[str] = []
-
 FILE_NAME = re.compile(
     r"(?P<prefix>.*?)(?P<split>train|t10k|test)[-_.](?P<kind>images|labels)"
     r"[-_.]idx[13](?:[-_.]ubyte)?(?P<compression>\.gz|\.bz2|\.xz)?",

@@ -12,8 +12,6 @@ from offbeat.core.errors import ConfigError, suggest_name
 from offbeat.core.registry import Reads
 from offbeat.workers.data import cifar, hub, idx
 
-__all__: list[str] = []
-
 NAMES = ("mnist", "fashion-mnist", "cifar-10")
 SPLITS = ("train", "test")
 SYSTEM_FOLDERS = {"fashion-mnist": Path("/usr/share/datasets/fashion-mnist")}  # Debian's package

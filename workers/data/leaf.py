@@ -11,8 +11,6 @@ from scipy.sparse import csr_array
 from offbeat.core.errors import ConfigError
 from offbeat.core.text_files import read_text
 
-__all__ = ["Leaf", "OfUser", "one_hot", "read_leaf"]
-
 USER = "user"  # the column name by which a partition refers to the users
 
 

@@ -13,22 +13,6 @@ from offbeat.core.errors import ConfigError
 from offbeat.core.randomness import rng
 from offbeat.core.registry import Positive, PositiveInt, Registry
 
-__all__ = [
-    "Partition",
-    "classes",
-    "clusters",
-    "column",
-    "contiguous",
-    "dirichlet",
-    "dirichlet_equal",
-    "divided",
-    "held",
-    "held_out",
-    "iid",
-    "quantity",
-    "sorted_by_label",
-]
-
 PARTITIONS = Registry("partition")
 Parts = list[NDArray[np.int64]]
 PartitionLike = str | list[list[int]]  # a spec string, or the indices of each worker's samples

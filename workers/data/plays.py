@@ -5,8 +5,6 @@ from pathlib import Path
 from offbeat.core.errors import ConfigError
 from offbeat.workers.data import hub
 
-__all__: list[str] = []
-
 NAME = "shakespeare"
 # The download, and the copy of it in a deployment.
 FOLDER_NAMES = (Path(hub.place(NAME)).name, f"{NAME}.dataset")

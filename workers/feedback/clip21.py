@@ -23,8 +23,6 @@ from offbeat.core.registry import NonNegative, Positive, Share
 from offbeat.core.tensors import dtype_of
 from offbeat.workers.feedback.contract import FEEDBACK, Feedback, Jobs, Rows, beside
 
-__all__ = ["DoubleMomentumClip", "NoisyClip", "clip21_sgd2m", "clip_noise"]
-
 
 def draw_secret_normal(rows: int, d: int) -> NDArray:
     """Return standard normal noise ``[rows, d]`` that no generator's state predicts."""

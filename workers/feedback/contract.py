@@ -21,8 +21,6 @@ from offbeat.core.randomness import rng
 from offbeat.core.registry import Registry, Spec
 from offbeat.core.tensors import dtype_of, is_tensor, to_device, to_numpy
 
-__all__ = ["Feedback", "Jobs", "beside", "contractive", "none"]
-
 FEEDBACK = Registry("feedback", has_catalog=True)
 Rows = dict[str, Array]
 

@@ -13,8 +13,6 @@ from offbeat.core.registry import Share
 from offbeat.workers.feedback.contract import FEEDBACK, Jobs, Rows
 from offbeat.workers.feedback.ef21 import EF21
 
-__all__ = ["EControl", "econtrol"]
-
 # The largest stable eta, measured, as a multiple of alpha. It is 1 for other compressors.
 CEILING = {"topk": 2.0, "scaled-sign": math.inf}
 

@@ -12,8 +12,6 @@ from offbeat.core.registry import NonNegative, NonNegativeInt, Share
 from offbeat.core.tensors import get_namespace
 from offbeat.workers.feedback.contract import FEEDBACK, Feedback, Jobs, Rows, beside, contractive
 
-__all__ = ["EF14", "ef14"]
-
 
 class EF14(Feedback):
     """Error accumulation: v = decay e + u + noise N(0, I) ;  e <- v - c. The update is c."""

@@ -9,8 +9,6 @@ from offbeat.core.array_types import Array
 from offbeat.core.tensors import get_namespace
 from offbeat.workers.feedback.contract import FEEDBACK, Feedback, Jobs, Rows, contractive
 
-__all__ = ["EF21", "ef21"]
-
 
 class EF21(Feedback):
     """EF21: v = u - h ;  h <- h + c. The method receives the new h as the update."""

@@ -8,8 +8,6 @@ from offbeat.core.registry import Positive
 from offbeat.workers.feedback.contract import FEEDBACK, Jobs, Rows, beside
 from offbeat.workers.feedback.shift import Shift
 
-__all__ = ["CompressedIterates", "gdci", "vr_gdci"]
-
 
 class CompressedIterates(Shift):
     """Compresses the stepped model T = x - gamma u instead of the update.

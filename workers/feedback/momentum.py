@@ -11,8 +11,6 @@ from offbeat.core.tensors import get_namespace
 from offbeat.workers.feedback.contract import FEEDBACK, Jobs, Rows, beside
 from offbeat.workers.feedback.ef21 import EF21
 
-__all__ = ["Momentum21", "ef21_sgd2m", "ef21_sgdm"]
-
 
 class Momentum21(EF21):
     """EF21 on a chain of momenta, one per entry of ``names``.

@@ -19,8 +19,6 @@ from offbeat.core.array_types import Array
 from offbeat.core.tensors import get_namespace
 from offbeat.workers.feedback.contract import Feedback, Jobs, Rows
 
-__all__: list[str] = []
-
 DECAY = 0.8
 MIN_SHARE = 2**-22  # of the mean size
 

@@ -13,8 +13,6 @@ from offbeat.core.registry import Positive, Share
 from offbeat.core.tensors import get_namespace
 from offbeat.workers.feedback.contract import FEEDBACK, Feedback, Jobs, Rows, beside
 
-__all__ = ["Refreshed", "Shift", "diana", "rand_diana"]
-
 
 class Shift(Feedback):
     """DIANA: v = u - h. The update is h + c, and then h <- h + a c."""

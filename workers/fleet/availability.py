@@ -35,28 +35,6 @@ from offbeat.core.registry import (
 )
 from offbeat.workers.fleet.speeds import Clock
 
-__all__ = [
-    "Absence",
-    "Absences",
-    "Availability",
-    "Paused",
-    "Pool",
-    "Spell",
-    "SpellLaw",
-    "alternating",
-    "any_of",
-    "constant",
-    "diurnal",
-    "exponential",
-    "failures",
-    "lognormal",
-    "named",
-    "preemption",
-    "spell",
-    "uniform",
-    "weibull",
-]
-
 AVAILABILITY = Registry(
     "availability law", group="offbeat.availability", label="availability model"
 )

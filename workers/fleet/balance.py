@@ -51,8 +51,6 @@ from offbeat.workers.fleet.fixed_cost import MIN_SAMPLES, FixedCostProbe, find_s
 from offbeat.workers.fleet.fleet import outside
 from offbeat.workers.fleet.speeds import Clock
 
-__all__: list[str] = []
-
 BALANCE = Registry("balance rule")
 
 HISTORY = 15  # jobs of each worker whose median is its speed

@@ -10,7 +10,6 @@ from pydantic import BeforeValidator, Field
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import NonNegative, Positive, PositiveInt, settings
 
-__all__ = ["Costs"]
 Amount = TypeVar("Amount", float, NDArray)  # for one node, or for each
 
 

@@ -23,8 +23,6 @@ from numpy.typing import NDArray
 
 from offbeat.workers.fleet.balance import find_tolerance
 
-__all__: list[str] = []
-
 MIN_GAIN_S = 0.01  # the operating system often delays a step by less
 
 

@@ -3,8 +3,6 @@
 A job takes ``fixed_cost + (1 - fixed_cost) * samples / batch`` of the time of a whole batch.
 """
 
-__all__: list[str] = []
-
 MIN_SAMPLES = 2  # in one forward pass; BatchNorm cannot normalise one
 MAX_SHRINKAGE = 16  # of a batch; a smaller one adds more noise than it saves time
 PROBE_JOBS = 3  # of each of the two sizes

@@ -39,7 +39,6 @@ from offbeat.workers.fleet.units import quote_quantities, read_count
 if TYPE_CHECKING:
     from offbeat.algorithms.attacks import Attackers
 
-__all__ = ["Fleet", "Outage", "Timing", "outside"]
 
 QUOTED = re.compile(r"""'[^']*'|"[^"]*\"""")
 TRACE_PREFIX = "trace:"  # prefix of a fleet that is read from a trace

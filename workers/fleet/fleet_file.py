@@ -10,8 +10,6 @@ from offbeat.core.toml_files import load_toml
 from offbeat.workers.fleet.links import LINKS
 from offbeat.workers.fleet.units import quote_quantities
 
-__all__: list[str] = []
-
 FILE_KEY = "file"
 LINK_SETTINGS = "latency_s", "bandwidth", "jitter_s", "loss"  # settings that apply to every link
 NAMES_FILE = re.compile(r"\s*(trace|graph)\b")

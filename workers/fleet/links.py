@@ -22,8 +22,6 @@ from offbeat.workers.fleet.availability import Members, named
 from offbeat.workers.fleet.speeds import MAX_DURATION_S
 from offbeat.workers.fleet.units import quote_quantities, read_bandwidth, read_seconds
 
-__all__ = ["Direct", "Links", "Route", "Routed", "direct", "graph", "network"]
-
 LINKS = Registry("network", group="offbeat.links")
 SERVER = -1  # the server's endpoint; that of region r's server is SERVER - 1 - r
 MACHINE = "machine{}"  # the regions of ``describe_machines``

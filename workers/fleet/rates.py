@@ -8,8 +8,6 @@ from pydantic import BeforeValidator
 from offbeat.core.registry import settings
 from offbeat.workers.fleet.links import Rate
 
-__all__: list[str] = []
-
 
 @settings
 class Rates:

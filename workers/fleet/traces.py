@@ -42,8 +42,6 @@ from offbeat.core.text_files import read_text
 from offbeat.core.toml_files import load_toml
 from offbeat.workers.work.contract import WORK
 
-__all__ = ["TracedJob", "local_steps", "recorded_times", "recorded_workers", "trace_file"]
-
 JSONL = ".jsonl"
 COLUMNS = {
     "worker": ("worker", "node", "rank", "host"),

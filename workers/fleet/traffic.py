@@ -17,8 +17,6 @@ from numpy.typing import NDArray
 from offbeat.core.state import Stateful
 from offbeat.workers.fleet.links import Route
 
-__all__ = ["Layers", "Traffic", "fair"]
-
 Message = tuple[Any, float, float, tuple[int, ...]]  # key, bytes, own bandwidth, shared links
 Kind = tuple[float, tuple[int, ...]]  # own bandwidth, shared links; one kind has one rate
 

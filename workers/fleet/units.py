@@ -5,8 +5,6 @@ from decimal import Decimal
 
 from pydantic_core import PydanticCustomError
 
-__all__: list[str] = []
-
 NUMBER = r"(?:\d+(?:\.\d+)?|\.\d+)(?:[eE][+-]?\d{1,3})?"
 SECONDS = {"us": "1e-6", "µs": "1e-6", "ms": "1e-3", "s": "1", "min": "60", "h": "3600"}
 DURATION = rf"({NUMBER}) ?({'|'.join(SECONDS)})"

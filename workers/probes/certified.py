@@ -24,8 +24,6 @@ from offbeat.core.registry import NonNegative, Positive, PositiveInt, Share
 from offbeat.workers.probes.contract import PROBES, Probe
 from offbeat.workers.tasks.contract import Task
 
-__all__ = ["Certify", "certify", "radius"]
-
 
 class Certify(Probe):
     """Measures the mean certified radius, and the share of samples certified beyond ``radius``.

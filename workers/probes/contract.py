@@ -12,8 +12,6 @@ from numpy.typing import NDArray
 from offbeat.core.registry import Registry, Spec
 from offbeat.workers.tasks.contract import Task
 
-__all__ = ["Probe"]
-
 PROBES = Registry("probe", group="offbeat.probes", has_catalog=True)
 
 

@@ -17,8 +17,6 @@ from offbeat.workers.tasks.isolation import Guarded
 from offbeat.workers.tasks.mlp import MLP
 from offbeat.workers.tasks.torch.task import TorchTask
 
-__all__ = ["Dropout", "dropout_stability", "layers", "thinned", "way"]
-
 
 def layers(task: Task, x: NDArray) -> list[tuple[NDArray, NDArray]]:
     """Return views of each layer's weights ``[in, out]`` and bias ``[out]`` in an MLP's ``x``."""

@@ -16,17 +16,6 @@ from offbeat.workers.work.corrected import slope
 from offbeat.workers.work.optimizers.contract import INNERS, InnerOptimizer
 from offbeat.workers.work.steps import LocalSteps
 
-__all__ = [
-    "AlphaBeta",
-    "Barrier",
-    "Sharpness",
-    "alpha_beta",
-    "barrier",
-    "between",
-    "hill",
-    "sharpness",
-]
-
 
 def between(task: Task, a: NDArray, b: NDArray, points: int) -> NDArray:
     """Return the loss at ``points`` evenly spaced models from ``a [d]`` to ``b [d]``, inclusive."""

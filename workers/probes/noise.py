@@ -13,8 +13,6 @@ from offbeat.workers.probes.contract import PROBES, Probe
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.work.corrected import slope
 
-__all__ = ["Biased", "NoiseScale", "biased", "gradients", "noise_scale"]
-
 FAR = 2**32  # first minibatch index used by probes; training never gets this far
 
 

@@ -11,8 +11,6 @@ from scipy.special import ndtri
 
 from offbeat.core.randomness import Streams
 
-__all__ = ["select_window"]
-
 NOMINAL_BATCH = 32  # the samples that a gradient of a task without data stands for
 WINDOW_DRAWS = 2**40  # between the noise indices of two windows; more than any run's minibatches
 

@@ -7,8 +7,6 @@ from offbeat.core.randomness import Streams, rng
 from offbeat.core.registry import NonNegative, PositiveInt, Seed
 from offbeat.workers.tasks.contract import TASKS, Task
 
-__all__ = ["Bilinear", "bilinear"]
-
 
 class Bilinear(Task):
     """min_u max_v mean_ij (u - u*)' A_ij (v - v*), with x = (u, v). Each job samples one j.

@@ -14,8 +14,6 @@ from offbeat.core.errors import ConfigError
 from offbeat.core.registry import Registry, Spec
 from offbeat.workers.tasks.torch.buffers import BufferLayout
 
-__all__ = ["Task", "lacking"]
-
 TASKS = Registry("task", group="offbeat.tasks", has_catalog=True)
 
 # The values of Task.splits.

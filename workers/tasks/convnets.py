@@ -5,8 +5,6 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor, nn
 
-__all__: list[str] = []
-
 NORM_GROUPS = 2
 RESNET_WIDTHS = (16, 32, 64)
 CNN_WIDTHS = (16, 32)

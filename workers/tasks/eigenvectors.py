@@ -9,8 +9,6 @@ from offbeat.core.registry import Fraction, PositiveInt, Seed
 from offbeat.workers.tasks.contract import TASKS, Task
 from offbeat.workers.tasks.shards import BatchSize
 
-__all__ = ["Eigenvectors", "leading_eigenvectors"]
-
 
 class Eigenvectors(Task):
     """The objective f_i(X) = -1/2 mean_j |X'a_ij|^2, subject to X'X = I.

@@ -16,8 +16,6 @@ from offbeat.workers.tasks.contract import HELD_OUT, TRAIN, Task
 from offbeat.workers.tasks.isolation import is_builtin
 from offbeat.workers.tasks.shards import Features, Inputs, Shards, scaled, stretch
 
-__all__ = ["EmpiricalRisk", "Model", "cross_entropy"]
-
 
 class Model(Protocol):
     """A differentiable classifier with flat parameters, evaluated for k models at once."""

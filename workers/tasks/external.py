@@ -16,8 +16,6 @@ from offbeat.core.shapes import strip_wrapper_prefixes
 from offbeat.workers.tasks.contract import TASKS, TRAIN, Task
 from offbeat.workers.tasks.shards import DType
 
-__all__ = ["External", "external"]
-
 ELSEWHERE = (
     "only training loops that join can compute it (offbeat.join). Set "
     'work = "own-loop(steps=50)" and start the run with: offbeat serve EXPERIMENT.toml. Gossip '

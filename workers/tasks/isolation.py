@@ -20,9 +20,6 @@ from offbeat.workers.tasks.contract import (
 )
 from offbeat.workers.tasks.locking import synchronized
 
-__all__ = ["Guarded", "copied", "guarded", "is_builtin"]
-
-
 # Members that have a default in ``Task``, and that ``Guarded`` takes from the task if it has them.
 OPTIONAL = (
     "spec",

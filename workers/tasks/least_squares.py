@@ -11,8 +11,6 @@ from offbeat.core.registry import AtLeastOne, Finite, Fraction, NonNegative, Pos
 from offbeat.workers.tasks.batch_window import NOMINAL_BATCH, add_noise
 from offbeat.workers.tasks.contract import TASKS, Task
 
-__all__ = ["LeastSquares", "least_squares"]
-
 FLAT = 1e-12  # a curvature this small, relative to the largest, counts as zero
 
 

@@ -21,8 +21,6 @@ from offbeat.workers.tasks.shards import Sampling
 from offbeat.workers.tasks.torch.samples import Samples
 from offbeat.workers.tasks.torch.task import TorchTask
 
-__all__ = ["LanguageModel", "Shape", "lm", "read_characters", "read_text"]
-
 if TYPE_CHECKING:
     import torch
     from torch import Tensor

@@ -4,9 +4,6 @@ import threading
 from collections.abc import Callable
 from functools import wraps
 
-__all__ = ["synchronized"]
-
-
 _LOCK = threading.RLock()
 
 

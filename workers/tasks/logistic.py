@@ -11,8 +11,6 @@ from offbeat.workers.tasks.contract import TASKS
 from offbeat.workers.tasks.empirical import EmpiricalRisk, cross_entropy
 from offbeat.workers.tasks.shards import BatchSize, DType, Features, Inputs, Mean, Sampling, Shards
 
-__all__ = ["Binary", "Multinomial", "logistic"]
-
 LARGE = 1e30  # if the squared margins sum to less, all losses are finite
 
 

@@ -19,8 +19,6 @@ from offbeat.workers.tasks.empirical import EmpiricalRisk, cross_entropy
 from offbeat.workers.tasks.mlp import MLP
 from offbeat.workers.tasks.shards import Sampling, Shards
 
-__all__ = ["Mixtures", "Perceptron", "mixtures"]
-
 EVALUATED = 2048  # samples at a time
 
 

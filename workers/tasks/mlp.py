@@ -15,8 +15,6 @@ from offbeat.workers.tasks.contract import TASKS
 from offbeat.workers.tasks.empirical import EmpiricalRisk, cross_entropy
 from offbeat.workers.tasks.shards import BatchSize, DType, Mean, Sampling, Shards
 
-__all__ = ["MLP", "mlp"]
-
 Layers = list[tuple[NDArray, NDArray]]  # weights [k, in, out], biases [k, 1, out]
 
 

@@ -7,8 +7,6 @@ from numpy.typing import NDArray
 
 from offbeat.core.errors import ConfigError
 
-__all__ = ["zero"]
-
 Field = Callable[[NDArray], NDArray]
 TOO_FLAT = "the curvature is too small. Add regularisation, such as the task's l2."
 MAX_STEPS = 100  # logistic regression takes about ten

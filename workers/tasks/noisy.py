@@ -19,8 +19,6 @@ from offbeat.workers.tasks.empirical import EmpiricalRisk
 from offbeat.workers.tasks.shards import Shards
 from offbeat.workers.tasks.torch.task import TorchTask
 
-__all__ = ["NoisySamples", "noisy"]
-
 
 class NoisySamples:
     """Wraps ``Shards`` and adds noise to the sampled inputs. Other attributes are forwarded."""

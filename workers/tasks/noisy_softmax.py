@@ -23,8 +23,6 @@ from offbeat.workers.tasks.mlp import MLP
 from offbeat.workers.tasks.noisy import NoisySamples
 from offbeat.workers.tasks.torch.task import TorchTask
 
-__all__ = ["NoisySoftmax", "WithXi", "noisy_softmax"]
-
 
 class WithXi(NoisySamples):
     """Shards that append each sample's noise factor, noise |xi|, as an extra feature."""

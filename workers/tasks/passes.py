@@ -3,8 +3,6 @@
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.tasks.shards import Draws
 
-__all__: list[str] = []
-
 
 def find_draws(task: Task) -> Draws | None:
     """Return what selects the task's minibatches; None if it has no data set that we divide."""

@@ -21,8 +21,6 @@ from offbeat.workers.tasks.isolation import guarded
 from offbeat.workers.tasks.routing import Router, make_router
 from offbeat.workers.tasks.torch.task import TorchTask
 
-__all__ = ["Paths", "grouped", "paths"]
-
 
 class Paths(Task):
     """Splits another task's model into levels, and keeps several copies (modules) of each level.

@@ -8,8 +8,6 @@ from offbeat.core.registry import AtLeastOne, NonNegative, PositiveInt, Seed
 from offbeat.workers.tasks.batch_window import NOMINAL_BATCH, add_noise
 from offbeat.workers.tasks.contract import TASKS, Task
 
-__all__ = ["Quadratic", "quadratic"]
-
 
 class Quadratic(Task):
     """f_i(x) = 1/2 (x - c_i)' H (x - c_i) with H = diag(h), and Gaussian noise on the gradients.

@@ -30,8 +30,6 @@ from offbeat.workers.data.partition import PartitionLike
 from offbeat.workers.tasks.contract import TASKS, TRAIN, Task
 from offbeat.workers.tasks.shards import Shards
 
-__all__ = ["ReLUConvex", "inside", "relu_convex", "within"]
-
 MAX_STEPS = 500  # interior-point steps; 20 to 40 are typical
 END = 1e-10  # the final barrier parameter: each constraint's slack times its multiplier
 NEAR = 1e-8  # the step length at which the solver stops

@@ -19,8 +19,6 @@ from offbeat.workers.tasks.empirical import EmpiricalRisk
 from offbeat.workers.tasks.torch.features import compute_features, read_features
 from offbeat.workers.tasks.torch.task import TorchTask
 
-__all__: list[str] = []
-
 PathModels = Sequence[NDArray]  # the parameters of each path
 
 

@@ -8,8 +8,6 @@ from offbeat.core.randomness import Streams
 from offbeat.core.registry import NonNegative, Positive, PositiveInt, Seed
 from offbeat.workers.tasks.contract import TASKS, Task
 
-__all__ = ["Saddle", "saddle"]
-
 
 class Saddle(Task):
     """f_i(x) = (x_0^2 - depth)^2 / 4 + 1/2 sum_{j > 0} x_j^2, with Gaussian noise on the gradients.

@@ -22,8 +22,6 @@ from offbeat.workers.tasks.empirical import EmpiricalRisk, Model
 from offbeat.workers.tasks.noisy import NoisySamples
 from offbeat.workers.tasks.shards import Shards
 
-__all__ = ["WeighedSamples", "Weighing", "sampled"]
-
 
 class WeighedSamples(NoisySamples):
     """Shards that sample by ``curvatures [N]`` or uniformly, and provide importance weights."""

@@ -18,8 +18,6 @@ from offbeat.workers.data.datasets import read
 from offbeat.workers.data.partition import PARTITIONS, PartitionLike, Parts, held_out, select_listed
 from offbeat.workers.tasks.batch_window import select_window
 
-__all__ = ["Draws", "Shards", "SparseRows", "factors", "nbytes", "scaled", "stretch"]
-
 Sampling = Literal["replacement", "passes"]
 Mean = Literal["workers", "samples"]
 BatchSize = PositiveInt | Literal["full"]

@@ -10,8 +10,6 @@ from numpy.typing import NDArray
 from offbeat.core.errors import Diverged
 from offbeat.workers.tasks.contract import Task
 
-__all__ = ["SideBySide"]
-
 
 class SideBySide(Task):
     """f(x_1, ..., x_m) = sum_j f_j(x_j). Models with the same seed share each job's samples.

@@ -25,8 +25,6 @@ from offbeat.workers.tasks.empirical import EmpiricalRisk, cross_entropy
 from offbeat.workers.tasks.mlp import MLP
 from offbeat.workers.tasks.torch.task import TorchTask
 
-__all__ = ["OwnTargets", "target_projection"]
-
 
 class OwnTargets:
     """An MLP whose "gradients" come from each layer's own target instead of backpropagation."""

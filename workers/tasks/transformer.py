@@ -4,8 +4,6 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-__all__ = ["Block", "Transformer", "next_token_loss"]
-
 
 class Block(nn.Module):
     """A pre-norm transformer block: causal self-attention and an MLP, each with a residual."""

@@ -2,8 +2,6 @@
 
 from torch import Tensor, nn
 
-__all__: list[str] = []
-
 
 class TwoPartModel(nn.ModuleDict):
     """``classifier(features(inputs))``."""

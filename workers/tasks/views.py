@@ -13,8 +13,6 @@ from offbeat.core.missing_gradients import add_weight_decay
 from offbeat.core.tensors import is_tensor
 from offbeat.workers.tasks.contract import Task
 
-__all__: list[str] = []
-
 
 class TaskView:
     """Base class of task wrappers that forward everything they do not override."""

@@ -18,7 +18,6 @@ if TYPE_CHECKING:
     from torch import nn
     from torch.utils.data import TensorDataset
 
-__all__ = ["cnn", "resnet"]
 
 Norm = Literal["batch", "group"]
 # A data set is recognised by its contents, because a stored or deployed run knows only its folder.

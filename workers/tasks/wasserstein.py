@@ -20,8 +20,6 @@ from offbeat.workers.tasks.contract import TASKS
 from offbeat.workers.tasks.empirical import EmpiricalRisk
 from offbeat.workers.tasks.torch.task import TorchTask
 
-__all__ = ["WorstCase", "wasserstein"]
-
 
 class WorstCase:
     """Wraps a model so that it trains on an adversarial version z of each input a.

@@ -15,17 +15,6 @@ from offbeat.workers.tasks.views import weight_updates
 from offbeat.workers.work.contract import WORK, WorkerState
 from offbeat.workers.work.corrected import Corrected, per_row, slope, walked
 
-__all__ = [
-    "CurriculumSteps",
-    "DeltaSteps",
-    "GuidedSteps",
-    "ScaledSteps",
-    "curriculum_steps",
-    "delta_steps",
-    "guided_steps",
-    "scaled_steps",
-]
-
 PROBE = 1e-4  # step of the finite difference that approximates a Hessian-vector product
 
 

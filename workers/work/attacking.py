@@ -25,8 +25,6 @@ from offbeat.workers.work.contract import (
     updated,
 )
 
-__all__ = ["Attacking", "attacking"]
-
 
 class Attacking(Work):
     """Runs ``work``, and applies ``attack`` to the updates of the shards in ``attackers``."""

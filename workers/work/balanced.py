@@ -21,8 +21,6 @@ from offbeat.workers.work.contract import (
 )
 from offbeat.workers.work.wrapper import WorkWrapper
 
-__all__: list[str] = []
-
 # A job's ``BatchPlan``. A server sends these with the job; a gossip node has them in its state.
 # The last exists only if results are weighted by their samples.
 PLAN_NAMES = ("batch.size", "batch.micro", "batch.deadline_s", "batch.mean_size")

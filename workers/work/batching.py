@@ -40,8 +40,6 @@ from offbeat.workers.work.contract import (
 from offbeat.workers.work.optimizers.contract import InnerOptimizer
 from offbeat.workers.work.optimizers.custom import forget_verdicts
 
-__all__: list[str] = []
-
 # How far the trial's models are from the initial one, relative to its size: near it, and far enough
 # for gradients to be clipped.
 DISTANCES = (0.1, 100.0)

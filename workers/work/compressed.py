@@ -42,8 +42,6 @@ from offbeat.workers.work.contract import (
     updated,
 )
 
-__all__ = ["Compressed", "compressed"]
-
 # Keys in the workers' state.
 SENT = "sent"  # h, which the worker and the server both hold
 WARM = "powersgd.q"  # what a ``WarmStarted`` compressor starts from

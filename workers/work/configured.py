@@ -44,7 +44,6 @@ from offbeat.workers.work.wrapper import WorkWrapper
 if TYPE_CHECKING:
     from offbeat.workers.work.mean_optimizer import MeanOptimizer
 
-__all__: list[str] = []
 
 AVERAGE = "buffers.average"  # the server's input to a job: the workers' mean buffers
 MIN_FACTOR = 1e-3  # of a learning rate that control variates divide by

@@ -9,8 +9,6 @@ from offbeat.workers.tasks.contract import Task
 from offbeat.workers.work.contract import WORK, WorkerState
 from offbeat.workers.work.corrected import Corrected
 
-__all__ = ["ConsensusSteps", "consensus"]
-
 
 class ConsensusSteps(Corrected):
     """Solves a worker's ADMM subproblem exactly, and sends x - (u + l).

@@ -23,17 +23,6 @@ from offbeat.workers.tasks.contract import Task
 from offbeat.workers.tasks.external import ELSEWHERE
 from offbeat.workers.tasks.isolation import is_builtin
 
-__all__ = [
-    "Gradient",
-    "OwnLoop",
-    "Work",
-    "WorkerState",
-    "as_work",
-    "gradient",
-    "own_loop",
-    "updated",
-]
-
 WORK = Registry("work", has_catalog=True)
 
 WorkerState = dict[str, NDArray]

@@ -12,8 +12,6 @@ from offbeat.workers.work.compressed import Compressed
 from offbeat.workers.work.contract import WORK, Work, WorkerState
 from offbeat.workers.work.steps import local_steps
 
-__all__ = ["Costless", "Weight", "costless"]
-
 
 class Weight(Dense):
     """A dense message that reports a size of ``nbytes_each`` bytes per row."""

@@ -16,8 +16,6 @@ from offbeat.workers.work.steps import LocalSteps
 if TYPE_CHECKING:
     import torch
 
-__all__: list[str] = []
-
 
 def accepts_tensors(work: Work) -> bool:
     """Return whether ``work.update`` takes models on the task's device, and returns updates there.

@@ -20,18 +20,6 @@ from offbeat.workers.work.contract import WORK, Work, WorkerState, gradient
 from offbeat.workers.work.corrected import Corrected, slope, walked
 from offbeat.workers.work.steps import local_steps
 
-__all__ = [
-    "Answering",
-    "Differences",
-    "Dual",
-    "DualSteps",
-    "TwoPoints",
-    "differences",
-    "dual",
-    "dual_steps",
-    "two_points",
-]
-
 
 class Dual(Corrected):
     """Computes argmin_v f_i(v) - <x, v> exactly, which is the gradient at x of f_i's conjugate."""

@@ -22,8 +22,6 @@ from offbeat.workers.tasks.views import weight_updates
 from offbeat.workers.work.contract import WORK, WorkerState
 from offbeat.workers.work.corrected import Corrected, per_row, walked
 
-__all__ = ["EntropySteps", "entropy_sgd"]
-
 MEAN_DECAY = 0.75  # decay of the walk's running mean
 
 

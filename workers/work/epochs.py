@@ -11,8 +11,6 @@ from offbeat.workers.tasks.contract import Task
 from offbeat.workers.tasks.passes import find_draws
 from offbeat.workers.tasks.shards import Shards
 
-__all__: list[str] = []
-
 
 class LocalEpochs(NamedTuple):
     """The jobs of ``local-steps(epochs=...)`` on one task.

@@ -14,8 +14,6 @@ from offbeat.workers.tasks.views import weight_updates
 from offbeat.workers.work.contract import WORK, WorkerState
 from offbeat.workers.work.corrected import Corrected, slope, walked
 
-__all__ = ["Extragradient", "extragradient"]
-
 
 class Extragradient(Corrected):
     """Extragradient with momentum: m <- beta m - lr F(z - lr F(z; s); s) ;  z <- z + m.

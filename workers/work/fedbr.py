@@ -41,7 +41,6 @@ from offbeat.workers.work.corrected import Corrected, walked
 if TYPE_CHECKING:
     from torch import Tensor, nn
 
-__all__ = ["DebiasedSteps", "TwoPartTask", "fedbr"]
 
 PSEUDO_SAMPLES = 10  # that are averaged into one pseudo input
 

@@ -18,8 +18,6 @@ from offbeat.workers.work.optimizers.step_length import (
 )
 from offbeat.workers.work.torch_steps import TorchSteps
 
-__all__: list[str] = []
-
 TOTAL, LEAD = "gradient total", "lead"  # in the state of a ``WholeStepOptimizer``
 
 

@@ -8,8 +8,6 @@ from numpy.typing import NDArray
 
 from offbeat.core.errors import ConfigError, suggest_name
 
-__all__ = ["positions"]
-
 
 def positions(parts: Mapping[str, slice], wanted: str) -> NDArray[np.intp]:
     """Return the sorted indices of the entries of x that ``wanted`` selects.

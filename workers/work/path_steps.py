@@ -15,8 +15,6 @@ from offbeat.workers.tasks.contract import Task
 from offbeat.workers.work.contract import WORK, WorkerState
 from offbeat.workers.work.subspace import StatelessWrapper, parse_stateless_work
 
-__all__ = ["PathSteps", "path_steps"]
-
 
 class PathSteps(StatelessWrapper):
     """Runs another update rule on only the modules of the job's path."""

@@ -40,8 +40,6 @@ from offbeat.workers.work.subspace import (
     train_in_subspace,
 )
 
-__all__ = ["LowRank", "Mast", "Sketched", "low_rank", "mast"]
-
 WEIGHT_NAME = re.compile(r"(weight|kernel)[^.]*$|\.weight\.original\d?$")
 MakeMessage = Callable[[NDArray], Message]  # builds a job's message from its update [1, m]
 

@@ -25,8 +25,6 @@ from offbeat.workers.work.optimizers import custom as custom_inner
 from offbeat.workers.work.optimizers.builtin import column
 from offbeat.workers.work.optimizers.contract import INNERS, InnerOptimizer
 
-__all__ = ["LocalSteps", "local_steps"]
-
 DEFAULT_STEPS = 50
 # If a job's state has these rows, each step adds its gradient to the second, and the first to it.
 CORRECTION, GRADIENT_SUM = "correction", "correction.gradients"

@@ -26,7 +26,6 @@ from offbeat.workers.work.subspace import SubspaceTask, scatter, train_in_subspa
 if TYPE_CHECKING:
     from torch import nn
 
-__all__ = ["SubnetworkSteps", "ist_steps", "subnetwork_steps"]
 
 log = logging.getLogger("offbeat")
 

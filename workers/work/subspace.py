@@ -25,14 +25,6 @@ from offbeat.workers.work.contract import (
 )
 from offbeat.workers.work.corrected import slope
 
-__all__ = [
-    "StatelessWrapper",
-    "SubspaceTask",
-    "parse_stateless_work",
-    "scatter",
-    "train_in_subspace",
-]
-
 
 class SubspaceTask(Task):
     """The restriction F(z) = f(y + S z) of another task to a subspace.

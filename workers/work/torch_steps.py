@@ -55,8 +55,6 @@ from offbeat.workers.work.optimizers.torch_optim import OptimizerFactory
 from offbeat.workers.work.optimizers.torch_state import SharedOptimizer, StateLayout
 from offbeat.workers.work.steps import CORRECTION, GRADIENT_SUM, LocalSteps
 
-__all__: list[str] = []
-
 log = logging.getLogger("offbeat")
 TRIAL_STEPS = 3
 TRIAL_SHIFT = 0.125  # of all weights, which must change the result of a step

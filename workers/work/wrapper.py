@@ -13,8 +13,6 @@ from offbeat.workers.work.contract import (
     make_worker_state,
 )
 
-__all__: list[str] = []
-
 
 class WorkWrapper(Work):
     """Base class of wrappers that forward everything they do not override to ``work``."""

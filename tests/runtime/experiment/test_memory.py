@@ -44,7 +44,7 @@ def test_optimiser_state_is_counted_where_it_is_kept():
 def test_the_tables_name_existing_classes():
     methods = [ALGORITHMS.parse(name) for name in ALGORITHMS]
     parts = methods + [rule for method in methods for rule in getattr(method, "rules", ())]
-    names = {cls.__name__ for part in parts for cls in type(part).__mro__} | set(outer.__all__)
+    names = {cls.__name__ for part in parts for cls in type(part).__mro__} | vars(outer).keys()
     assert {*memory.RULE_MODELS, *memory.MODELS_PER_WORKER, *memory.NODE_MODELS} <= names
 
 

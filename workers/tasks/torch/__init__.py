@@ -1,3 +1,1 @@
 """A user's PyTorch model, loss and data set as a task."""
-
-__all__: list[str] = []

@@ -11,7 +11,6 @@ from offbeat.workers.tasks.torch.validation import Trial
 if TYPE_CHECKING:
     from torch import nn
 
-__all__: list[str] = []
 
 log = logging.getLogger("offbeat")
 

@@ -9,8 +9,6 @@ equal again once the weights of the model change slowly.
 import math
 from collections.abc import Iterable, Sequence
 
-__all__: list[str] = []
-
 DEFAULT_MOMENTUM = 0.1  # BatchNorm's
 TOLERATED_LAG = 0.1  # the share of the run so far by which statistics lag if their weight is 1 / e
 MIN_WEIGHT = 1e-9  # so that an infinite entry does not become NaN

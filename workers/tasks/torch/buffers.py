@@ -15,8 +15,6 @@ from offbeat.workers.tasks.torch.buffer_age import (
     weigh_by_age,
 )
 
-__all__: list[str] = []
-
 BufferMode = Literal["local", "average"]
 BUFFERS = "buffers"  # the key of these vectors in a worker's state
 

@@ -15,8 +15,6 @@ from offbeat.workers.tasks.torch.samples import (
     generators,
 )
 
-__all__: list[str] = []
-
 MAX_COPIED_BYTES = 2**28  # tensors up to this size are joined, which makes batches faster to load
 
 

@@ -23,7 +23,6 @@ if TYPE_CHECKING:
     import torch
     from torch import Tensor
 
-__all__: list[str] = []
 
 MetricFunction = Callable[[Any, Any], Any]  # of a batch's outputs and targets
 GivenMetrics = Mapping[str, MetricFunction | str] | Sequence[str]

@@ -7,8 +7,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 
-__all__: list[str] = []
-
 DEFERS_CHECKS: ContextVar[bool] = ContextVar("defers_checks", default=False)
 
 

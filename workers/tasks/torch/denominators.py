@@ -12,8 +12,6 @@ from torch import Tensor
 from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
-__all__: list[str] = []
-
 CROSS_ENTROPIES = (functional.cross_entropy, functional.nll_loss)
 ELEMENTWISE_LOSSES = (
     functional.mse_loss,

@@ -19,7 +19,6 @@ from offbeat.workers.tasks.contract import Task
 if TYPE_CHECKING:
     import torch
 
-__all__ = ["check", "found", "placed"]
 
 log = logging.getLogger("offbeat")
 NAME = re.compile(r"(?P<kind>[a-z]+)(:(?P<index>0|[1-9]\d?))?")

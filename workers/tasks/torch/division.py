@@ -16,8 +16,6 @@ from offbeat.workers.tasks.torch.features import read_features
 from offbeat.workers.tasks.torch.samples import generators
 from offbeat.workers.tasks.torch.task_data import TaskData
 
-__all__: list[str] = []
-
 
 @dataclass(frozen=True)
 class DivisionOptions:

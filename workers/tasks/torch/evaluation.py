@@ -29,9 +29,6 @@ from offbeat.workers.tasks.torch.model import Objective, TorchModel
 from offbeat.workers.tasks.torch.samples import Batch
 from offbeat.workers.tasks.torch.scores import Hits
 
-__all__: list[str] = []
-
-
 JOINED_BYTES = 2**26  # the most outputs that are kept to compute the loss on all of them at once
 METRIC_BYTES = 2**29  # the same limit for a custom metric, which has no fallback
 PIECES = 16  # number of pieces into which forward passes are divided for threads

@@ -16,7 +16,6 @@ from offbeat.core.registry import PositiveInt, settings
 if TYPE_CHECKING:
     from offbeat.workers.tasks.torch.model import TorchModel
 
-__all__: list[str] = []
 
 Path = Literal["serial", "threads", "vmap", "legacy"]
 VMAP_FROM = 16  # number of workers from which a run considers vmap

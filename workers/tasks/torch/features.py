@@ -14,7 +14,6 @@ from offbeat.workers.tasks.torch.samples import generators, leaves
 if TYPE_CHECKING:
     import torch
 
-__all__: list[str] = []
 
 MAX_FEATURES = 1024  # longer inputs are averaged down to this many numbers
 PREFIX_TOKENS = 32

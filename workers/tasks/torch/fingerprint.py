@@ -16,8 +16,6 @@ from numpy.typing import NDArray
 
 from offbeat.workers.tasks.torch.samples import Batch, Samples, generators
 
-__all__: list[str] = []
-
 Fingerprint = dict[str, Any]  # an exact "digest" and floating-point "projections", as JSON
 
 LOADED_SAMPLES = 256  # that are loaded from any data set,

@@ -23,8 +23,6 @@ from offbeat.workers.tasks.torch.scope import SCOPE
 from offbeat.workers.tasks.torch.shortcuts import Shortcuts
 from offbeat.workers.tasks.torch.task_data import TaskData
 
-__all__: list[str] = []
-
 Vmapped = Callable[..., tuple[Tensor, Tensor]]
 
 log = logging.getLogger("offbeat")

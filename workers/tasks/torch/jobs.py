@@ -8,8 +8,6 @@ from offbeat.workers.tasks.torch.execution import POOL
 from offbeat.workers.tasks.torch.model import TorchModel
 from offbeat.workers.tasks.torch.samples import drawn, generators
 
-__all__: list[str] = []
-
 Seeded = Callable[[int], AbstractContextManager[None]]
 """``with seeded(number):`` seeds the global generators; batches are loaded within the block."""
 

@@ -16,8 +16,6 @@ from torch import Tensor
 
 from offbeat.workers.tasks.torch.samples import leaves
 
-__all__: list[str] = []
-
 MAX_PADDED_BYTES = 2**29  # of one joined tensor
 
 

@@ -11,8 +11,6 @@ from offbeat.core.errors import ConfigError
 from offbeat.workers.tasks.torch.samples import leaves
 from offbeat.workers.tasks.torch.task import TorchTask
 
-__all__: list[str] = []
-
 WEIGHT_LAYERS = (nn.Linear, nn.Conv1d, nn.Conv2d, nn.Conv3d)
 Edit = Callable[[str, Tensor], Tensor | None]  # of a layer's name and a tensor; None keeps it
 

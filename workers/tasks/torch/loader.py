@@ -18,8 +18,6 @@ from numpy.typing import NDArray
 from offbeat.workers.tasks.torch.loader_processes import LoadedBatch, LoaderError, LoaderProcesses
 from offbeat.workers.tasks.torch.samples import Batch, Samples, drawn, restore_generators
 
-__all__: list[str] = []
-
 log = logging.getLogger("offbeat")
 PREFETCH_FACTOR = 2  # requests that are started ahead, per process
 MAX_GUESSES = 32  # further requests that may be held for the next jobs of different workers

@@ -24,7 +24,6 @@ from offbeat.workers.tasks.torch.samples import GeneratorStates, Samples, drawn,
 if TYPE_CHECKING:
     import torch
 
-__all__: list[str] = []
 
 Sources = Mapping[str, Samples]
 

@@ -28,8 +28,6 @@ from offbeat.workers.tasks.torch.model import TorchModel
 from offbeat.workers.tasks.torch.samples import Batch, leaves
 from offbeat.workers.tasks.torch.scores import get_ignore_index
 
-__all__: list[str] = []
-
 MAX_EXPONENT = 700.0  # of a perplexity that a float can hold
 
 

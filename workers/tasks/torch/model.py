@@ -28,8 +28,6 @@ from offbeat.workers.tasks.torch.buffers import BufferLayout
 from offbeat.workers.tasks.torch.denominators import Denominators
 from offbeat.workers.tasks.torch.samples import Batch, WholeBatch
 
-__all__: list[str] = []
-
 LOSS_PREFIX = "<loss>."  # before the names of the loss's own parameters and buffers
 Place = tuple[nn.Module, str]  # the submodule that holds a tensor, and its key there
 Arguments = Callable[[Any, Any], tuple[tuple[Any, ...], dict[str, Any]]]

@@ -23,8 +23,6 @@ from offbeat.workers.tasks.torch.model import Objective, TorchModel
 from offbeat.workers.tasks.torch.samples import mapped
 from offbeat.workers.tasks.torch.task import TorchTask
 
-__all__: list[str] = []
-
 TINY = 1e-12  # added to lengths, whose gradient is otherwise undefined at zero
 
 

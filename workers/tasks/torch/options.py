@@ -7,8 +7,6 @@ from offbeat.core.shared_options import Default
 from offbeat.workers.data.partition import PartitionLike
 from offbeat.workers.tasks.shards import BatchSize, Mean, Sampling
 
-__all__: list[str] = []
-
 
 class DataOptions(TypedDict, total=False):
     """How the samples are divided among workers and into batches."""

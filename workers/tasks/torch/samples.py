@@ -21,7 +21,6 @@ if TYPE_CHECKING:
     import torch
     from torch import Tensor
 
-__all__ = ["Samples", "classes", "drawn", "generators", "leaves", "mapped", "stacked"]
 
 Batch = tuple[Any, Any]  # inputs and targets, each a tensor or any nest of tensors
 Part = int | str | None  # which part of a sample is its target

@@ -11,8 +11,6 @@ from typing import NamedTuple
 
 from numpy.typing import NDArray
 
-__all__: list[str] = []
-
 
 class EvaluationScope(NamedTuple):
     """The defaults describe a direct call of ``evaluate``: all data, and the gradient norm.

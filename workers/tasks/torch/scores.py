@@ -12,7 +12,6 @@ from offbeat.core.errors import ConfigError
 if TYPE_CHECKING:
     from torch import Tensor
 
-__all__ = ["known", "one_hot", "said"]
 
 Hits = Callable[[Any, Any], Any]
 """Maps outputs and targets to a mask of the correct predictions, or to None if undefined."""

@@ -23,8 +23,6 @@ from offbeat.workers.tasks.torch.model import TorchModel
 from offbeat.workers.tasks.torch.samples import Batch, drawn, leaves, stacked
 from offbeat.workers.tasks.torch.validation import CLOSE, Trial, walk_graph
 
-__all__: list[str] = []
-
 log = getLogger("offbeat")
 
 # Sizes of a job in multiply-adds of its forward pass.

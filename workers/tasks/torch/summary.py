@@ -17,7 +17,6 @@ from offbeat.workers.tasks.torch.task import TorchTask
 if TYPE_CHECKING:
     from torch import Tensor
 
-__all__: list[str] = []
 
 INITIAL_MODEL = "initial model"
 TRAINING_DATA = "training data"

@@ -64,8 +64,6 @@ if TYPE_CHECKING:  # these import torch, which takes a second
 else:  # the constructor's annotations are evaluated for validation, which must not import torch
     Module = Dataset = Generator = Labels = Any
 
-__all__ = ["TorchTask", "chunks"]
-
 
 DEFAULT_WORKERS = 10
 EVALUATED = 1024  # samples evaluated at a time with batch="full"

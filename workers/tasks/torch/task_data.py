@@ -17,7 +17,6 @@ from offbeat.workers.tasks.torch.samples import Batch, Part, Samples
 if TYPE_CHECKING:
     import torch
 
-__all__: list[str] = []
 
 Collate = Callable[[Any], Any]
 JOBS = "jobs"  # the loader's name for the training set as jobs load it

@@ -19,8 +19,6 @@ from offbeat.workers.tasks.torch.samples import generators, mapped
 from offbeat.workers.tasks.torch.scope import EvaluationScope
 from offbeat.workers.tasks.torch.task_data import TaskData
 
-__all__: list[str] = []
-
 HOLDOUT = "holdout"
 Splits = dict[str, DataSplit]
 

@@ -23,8 +23,6 @@ from offbeat.workers.tasks.torch.options import ComputeOptions, DataOptions
 from offbeat.workers.tasks.torch.samples import generators
 from offbeat.workers.tasks.torch.task import TorchTask
 
-__all__ = ["imported", "torch_file"]
-
 log = logging.getLogger("offbeat")
 OWN_FILE = "torch"  # the task that runs a file of the user's
 SCRIPT_MODULE = "<run_path>"  # its ``__name__``

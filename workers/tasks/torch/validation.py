@@ -31,8 +31,6 @@ if TYPE_CHECKING:
 
     from offbeat.workers.tasks.torch.model import TorchModel
 
-__all__ = ["Calls", "trainable", "tried"]
-
 
 log = getLogger("offbeat")
 FEW = 8  # the maximum number of samples in a trial batch

@@ -12,20 +12,6 @@ from offbeat.core.tensors import dtype_of, get_namespace, is_tensor, to_device
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.work.optimizers.contract import ELEMENTWISE, INNERS, InnerOptimizer
 
-__all__ = [
-    "SGD",
-    "AdamW",
-    "MomentumSGD",
-    "Muon",
-    "adam",
-    "adamw",
-    "column",
-    "momentum",
-    "muon",
-    "orthogonal",
-    "sgd",
-]
-
 
 class SGD(InnerOptimizer):
     """Plain SGD: y <- y - rate (g + weight_decay y)."""

@@ -10,8 +10,6 @@ from offbeat.core.registry import Registry, Spec
 from offbeat.core.tensors import get_namespace, is_tensor
 from offbeat.workers.tasks.contract import Task
 
-__all__ = ["InnerOptimizer"]
-
 INNERS = Registry("inner optimiser", has_catalog=True)
 BLOCK = 2**15  # entries that an optimiser updates at a time, so that they stay in the CPU cache
 

@@ -19,8 +19,6 @@ from offbeat.workers.tasks.contract import Task
 from offbeat.workers.work.contract import WorkerState
 from offbeat.workers.work.optimizers.contract import INNERS, InnerOptimizer
 
-__all__ = ["CoordinateClip", "coordinate_clip", "threshold"]
-
 
 class CoordinateClip(InnerOptimizer):
     """Clips the largest ``share`` of the coordinates of each step that ``inner`` takes."""

@@ -39,8 +39,6 @@ from offbeat.core.trial import (
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.work.optimizers.contract import InnerOptimizer
 
-__all__: list[str] = []
-
 INSTANCE = "inner.instance"  # the key of a worker's serialised attributes
 LENGTH_BYTES = 8  # at the start of that row; a length of zero stands for a fresh instance
 SPARE_BYTES = 1024  # for numbers that get more digits

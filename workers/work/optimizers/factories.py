@@ -16,8 +16,6 @@ from offbeat.core.registry import (
     to_plain,
 )
 
-__all__: list[str] = []
-
 
 class Given(NamedTuple):
     """A factory as a name with options, which can be stored in a file, as a callable, or both."""

@@ -12,8 +12,6 @@ from torch.optim import Optimizer
 
 from offbeat.core.parameter_vector import get_local
 
-__all__: list[str] = []
-
 # In ``optimizer.state[parameter]``. The first is Transformer Engine's.
 MASTER_KEYS = ("master_param", "master_weight", "master_weights", "master_copy", "master")
 

@@ -34,8 +34,6 @@ from offbeat.workers.work.contract import WorkerState
 from offbeat.workers.work.optimizers.builtin import column
 from offbeat.workers.work.optimizers.contract import INNERS, InnerOptimizer
 
-__all__ = ["MicroAdam", "microadam", "read", "write"]
-
 BLOCK = 2**15  # positions within a block fit in 16 bits
 BUCKET = 64  # entries of the error that share one scale
 

@@ -16,8 +16,6 @@ from torch.optim import Optimizer
 from offbeat.workers.work.optimizers.momentum import StepChanges, StepForm, is_adaptive
 from offbeat.workers.work.optimizers.trial_steps import StepTraits, find_traits, read_momentum
 
-__all__: list[str] = []
-
 # The power of the gradient's size in each entry of a state by which a step is divided.
 DIVISORS = {"exp_avg_sq": 2, "max_exp_avg_sq": 2, "square_avg": 2, "sum": 2, "exp_inf": 1}
 DDP = StepChanges(form=StepForm.WHOLE)

@@ -20,7 +20,6 @@ if TYPE_CHECKING:
     from torch import Tensor
     from torch.optim import Optimizer
 
-__all__: list[str] = []
 
 LOOK_AHEAD_STEPS = 2  # times the momentum: the whole steps by which a job of "asgrad" starts ahead
 UNKNOWN_MOMENTUM = 0.5  # with which a job starts ahead by as much as its gradient is late

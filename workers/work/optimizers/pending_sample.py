@@ -9,8 +9,6 @@ from torch import Tensor
 from offbeat.core.tensors import allocate_host, to_numpy
 from offbeat.workers.work.optimizers.step_length import StepOptions
 
-__all__: list[str] = []
-
 
 class PendingSample(NamedTuple):
     """A step's sample that its meter has yet to get. A GPU has delivered it after the ``event``."""

@@ -15,7 +15,6 @@ from offbeat.core.tensors import is_tensor
 if TYPE_CHECKING:
     from torch.optim import Optimizer
 
-__all__: list[str] = []
 
 BETA_KEYS = ("betas", "momentum", "beta1", "alpha")
 DIGITS = 14  # of a root, whose last bit could otherwise differ between two replicas' C libraries

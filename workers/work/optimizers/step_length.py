@@ -43,7 +43,6 @@ from offbeat.workers.work.optimizers.trial_steps import StepTraits, find_traits,
 if TYPE_CHECKING:
     from torch.optim import Optimizer
 
-__all__: list[str] = []
 
 RATE_FACTOR = "rate_factor"  # the name of the metric
 METER = "step meter"  # the key of a meter's state. A state without it keeps the fixed factor.

@@ -19,8 +19,6 @@ from torch.optim import Optimizer
 from offbeat.core.errors import ConfigError
 from offbeat.core.tensors import to_numpy
 
-__all__: list[str] = []
-
 
 class StateEntry(NamedTuple):
     """One entry of the state.

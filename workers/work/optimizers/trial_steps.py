@@ -18,7 +18,6 @@ if TYPE_CHECKING:
     from torch import Tensor
     from torch.optim import Optimizer
 
-__all__: list[str] = []
 
 log = logging.getLogger("offbeat")
 
