@@ -202,6 +202,11 @@ class VirtualGossipLoop(GossipLoop):
         self.timing = self.fleet.timing(experiment.seed, 0, factor=find_compute_factor(experiment))
         self.lifecycle = JobLifecycle(experiment, self.timing)
         self.lifecycle.attach(self)
+        self._set_up()
+
+    @abstractmethod
+    def _set_up(self) -> None:
+        """Create the nodes, and whatever else this kind of loop keeps."""
 
     def _make_worker_state(self) -> WorkerState:
         """Return the initial state of all nodes' workers."""

@@ -16,7 +16,7 @@ from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from heapq import heappop, heappush
 from types import MappingProxyType
-from typing import Any, NotRequired, TypedDict, Unpack
+from typing import Any, NotRequired, TypedDict
 
 import numpy as np
 from numpy.typing import NDArray
@@ -24,10 +24,7 @@ from numpy.typing import NDArray
 from offbeat.core.array_types import Array, as_declared
 from offbeat.core.errors import ConfigError, make_divergence_error
 from offbeat.core.tensors import is_finite, to_numpy
-from offbeat.runtime.compute.backend import ComputeBackend
 from offbeat.runtime.compute.runner import LARGE_MODEL_BYTES, MAX_BATCH_BYTES, PARALLEL_BATCH_FACTOR
-from offbeat.runtime.experiment.engines import LoopHooks
-from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.gossip.loop import VirtualGossipLoop, compute_at_points
 from offbeat.runtime.gossip.node.asynchronous import ANSWER, OFFER, SHARES, AsynchronousNode
 from offbeat.runtime.gossip.node.method_node import MethodNode
@@ -35,7 +32,6 @@ from offbeat.runtime.gossip.node.network import Uplink
 from offbeat.runtime.messaging.effects import Compute, Effect, Send
 from offbeat.runtime.messaging.items import ChannelValues, load_vector
 from offbeat.runtime.messaging.vectors import stack_vectors
-from offbeat.runtime.run.records import Records
 from offbeat.workers.fleet.traffic import Traffic
 from offbeat.workers.run_progress import JobStart, RunProgress, use_progress
 from offbeat.workers.tasks.torch.buffers import BUFFERS
@@ -82,23 +78,16 @@ class AsynchronousLoop(VirtualGossipLoop):
     )
     _KEYS = MappingProxyType({"worker_state": "kept"})
 
-    def __init__(
-        self,
-        experiment: Experiment,
-        records: Records,
-        backend: ComputeBackend | None = None,
-        initial: NDArray | None = None,
-        **hooks: Unpack[LoopHooks],
-    ) -> None:
-        super().__init__(experiment, records, backend, initial, **hooks)
+    def _set_up(self) -> None:
         fleet = self.fleet
         self.nodes = [AsynchronousNode(self.network, i, closes=False) for i in range(self.n)]
-        self.uplinks = [Uplink(fleet, experiment.seed, i) for i in range(self.n)]
+        self.uplinks = [Uplink(fleet, self.experiment.seed, i) for i in range(self.n)]
         for node in self.nodes:
             node.device = self.device
         self.worker_state = self._make_worker_state()  # of all nodes
         self._share_buffers()
-        self._batch_factor = PARALLEL_BATCH_FACTOR if computes_in_threads(experiment.task) else 1
+        is_threaded = computes_in_threads(self.experiment.task)
+        self._batch_factor = PARALLEL_BATCH_FACTOR if is_threaded else 1
         self.now_s = 0.0
         self.gradients_done = 0  # finished jobs of all nodes
         self.order = 0  # of the next event; breaks ties
@@ -108,7 +97,7 @@ class AsynchronousLoop(VirtualGossipLoop):
         # Both by directed link i * n + j.
         self.seen: dict[int, int] = {}  # the round that j was in when i last received from it
         self.ages: dict[int, list[int]] = {}  # exchanges, sum of ages, largest age, current age
-        self._absences = fleet.absences(experiment.seed) if self.network.dropping else None
+        self._absences = fleet.absences(self.experiment.seed) if self.network.dropping else None
         delay_varies = fleet.bandwidth or fleet.jitter_s or fleet.links is not None
         self._fixed_delay_s = None if delay_varies else fleet.latency_s
         capacity = None if fleet.links is None else fleet.links.capacity

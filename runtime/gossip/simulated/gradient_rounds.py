@@ -6,19 +6,16 @@ Its trace row has the round in which it started and the one in which it was sent
 
 import math
 from collections.abc import Mapping
-from typing import Any, NamedTuple, Unpack
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.core.array_types import Array
 from offbeat.runtime.allreduce.gradient_round import Gradient, GradientRound
-from offbeat.runtime.compute.backend import ComputeBackend
-from offbeat.runtime.experiment.engines import LoopHooks
-from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.gossip.node.shared_model import DROPPED, SharedModel
 from offbeat.runtime.gossip.simulated.transfer_loop import TransferLoop
-from offbeat.runtime.run.records import Records, get_column
+from offbeat.runtime.run.records import get_column
 from offbeat.workers.tasks.torch.buffers import BUFFERS
 from offbeat.workers.work.batching import update_jobs
 
@@ -40,15 +37,8 @@ class GradientRoundsLoop(TransferLoop):
     # These attribute names are checkpoint keys.
     _STATE = (*TransferLoop._STATE, "rounds", "jobs", "running", "next_start", "job_buffers")
 
-    def __init__(
-        self,
-        experiment: Experiment,
-        records: Records,
-        backend: ComputeBackend | None = None,
-        initial: NDArray | None = None,
-        **hooks: Unpack[LoopHooks],
-    ) -> None:
-        super().__init__(experiment, records, backend, initial, **hooks)
+    def _set_up(self) -> None:
+        super()._set_up()
         self._model = SharedModel(self.network, self.node)
         self.rounds = GradientRound(self.method, self.n, range(self.n), self._transfer)
         self.running: dict[int, RunningJob] = {}

@@ -4,19 +4,16 @@ All nodes that take another step compute it together, as one batch.
 """
 
 from collections import Counter
-from typing import Any, Unpack
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.core.array_types import Array
 from offbeat.runtime.allreduce.outer_round import Action, OuterRound
-from offbeat.runtime.compute.backend import ComputeBackend
-from offbeat.runtime.experiment.engines import LoopHooks
-from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.gossip.simulated.transfer_loop import TransferLoop
 from offbeat.runtime.messaging.vectors import copy_vector, stack_vectors
-from offbeat.runtime.run.records import Records, get_column
+from offbeat.runtime.run.records import get_column
 from offbeat.workers.run_progress import RunProgress, use_progress
 from offbeat.workers.tasks.views import scale_rows
 from offbeat.workers.work.batching import update_jobs
@@ -29,15 +26,8 @@ class OuterRoundsLoop(TransferLoop):
 
     _STATE = (*TransferLoop._STATE, "pacers", "jobs")
 
-    def __init__(
-        self,
-        experiment: Experiment,
-        records: Records,
-        backend: ComputeBackend | None = None,
-        initial: NDArray | None = None,
-        **hooks: Unpack[LoopHooks],
-    ) -> None:
-        super().__init__(experiment, records, backend, initial, **hooks)
+    def _set_up(self) -> None:
+        super()._set_up()
         steps = self.experiment.round_steps
         self._round = OuterRound(self.method, self.network, steps, range(self.n), self._transfer)
         self._round.vectors = self.node

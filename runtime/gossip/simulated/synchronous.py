@@ -10,7 +10,7 @@ import time
 from collections.abc import Mapping
 from dataclasses import replace
 from types import MappingProxyType
-from typing import Any, Unpack
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -18,9 +18,6 @@ from numpy.typing import NDArray
 from offbeat.algorithms.compression.contract import HEADER
 from offbeat.core.fast_paths import use_fast_path
 from offbeat.core.system import retain_freed_memory
-from offbeat.runtime.compute.backend import ComputeBackend
-from offbeat.runtime.experiment.engines import LoopHooks
-from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.gossip.loop import COUNTS, VirtualGossipLoop
 from offbeat.runtime.gossip.node.method_node import MethodNode
 from offbeat.runtime.gossip.node.network import RoundGraph
@@ -29,7 +26,6 @@ from offbeat.runtime.gossip.simulated.round_arithmetic import RoundArithmetic
 from offbeat.runtime.gossip.simulated.round_blocks import RoundBlocks
 from offbeat.runtime.gossip.simulated.round_clock import Waits
 from offbeat.runtime.gossip.simulated.round_timer import RoundTimer
-from offbeat.runtime.run.records import Records
 
 
 class SynchronousLoop(VirtualGossipLoop):
@@ -40,15 +36,7 @@ class SynchronousLoop(VirtualGossipLoop):
     _KEYS = MappingProxyType({"worker_state": "_kept"})
     arithmetic_class = RoundArithmetic
 
-    def __init__(
-        self,
-        experiment: Experiment,
-        records: Records,
-        backend: ComputeBackend | None = None,
-        initial: NDArray | None = None,
-        **hooks: Unpack[LoopHooks],
-    ) -> None:
-        super().__init__(experiment, records, backend, initial, **hooks)
+    def _set_up(self) -> None:
         self.round = 0
         self.bytes = 0
         self.messages = 0
@@ -61,7 +49,7 @@ class SynchronousLoop(VirtualGossipLoop):
             self.task,
             self.work,
             self.worker_state,
-            initial,
+            self._initial,
             self.device,
             self.clock.find_latest_s,
         )

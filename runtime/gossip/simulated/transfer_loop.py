@@ -7,7 +7,7 @@ This file simulates that all-reduce and the failures of nodes. The subclasses ru
 from abc import abstractmethod
 from collections.abc import Iterable, Mapping
 from functools import partial
-from typing import Any, Unpack
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -17,13 +17,9 @@ from offbeat.core.array_types import Array
 from offbeat.core.errors import ConfigError, make_divergence_error
 from offbeat.core.tensors import is_finite, to_numpy
 from offbeat.runtime.allreduce.outer_round import Result, Update
-from offbeat.runtime.compute.backend import ComputeBackend
-from offbeat.runtime.experiment.engines import LoopHooks
-from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.gossip.simulated.members import ALL_LOST, SimulatedMembers
 from offbeat.runtime.gossip.simulated.synchronous import SynchronousLoop
 from offbeat.runtime.messaging.vectors import copy_vector
-from offbeat.runtime.run.records import Records
 
 SCHEDULE_EVENT = "schedule"  # in a trace: from a "round" on, the ranks expected this "total"
 MAX_IDLE_CHANGES = 20_000  # a run fails after this many failures and returns without a job
@@ -97,15 +93,8 @@ class TransferLoop(SynchronousLoop):
     the node rejoins, only its own state, such as the optimiser's, has to be replaced.
     """
 
-    def __init__(
-        self,
-        experiment: Experiment,
-        records: Records,
-        backend: ComputeBackend | None = None,
-        initial: NDArray | None = None,
-        **hooks: Unpack[LoopHooks],
-    ) -> None:
-        super().__init__(experiment, records, backend, initial, **hooks)
+    def _set_up(self) -> None:
+        super()._set_up()
         self.members = SimulatedMembers(
             self, self._count_state_bytes, self._discard_work, self._heal
         )

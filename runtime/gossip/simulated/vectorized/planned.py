@@ -74,15 +74,8 @@ class VectorizedPairLoop(AsynchronousLoop):
 
     _waves_class = ExchangeWaves
 
-    def __init__(
-        self,
-        experiment: Experiment,
-        records: Records,
-        backend: ComputeBackend | None = None,
-        initial: NDArray | None = None,
-        **hooks: Unpack[LoopHooks],
-    ) -> None:
-        super().__init__(experiment, records, backend, initial, **hooks)
+    def _set_up(self) -> None:
+        super()._set_up()
         self._enabled = use_fast_path("vectorised exchanges", self.find_obstacle())
         self._waves: ExchangeWaves | None = None  # set while the fast path holds the nodes' vectors
         self._in_transit: deque[PlannedMessage] = deque()
