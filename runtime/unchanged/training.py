@@ -3,8 +3,8 @@
 # ruff: noqa: B027 (each training needs only some of the hooks)
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Sequence
+from typing import NamedTuple
 
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
@@ -14,8 +14,6 @@ from offbeat.runtime.distributed.batch_timer import BatchTimer
 from offbeat.runtime.distributed.reporting.first_step import StepSize
 from offbeat.runtime.distributed.settings import MethodArguments
 from offbeat.runtime.emulation.batches import BatchPacer
-
-Closure = Callable[[], Any]
 
 
 class Choice(NamedTuple):

@@ -156,11 +156,6 @@ def adopt_task(task: Task, name: str | None = None) -> Task:
     return task
 
 
-def load_pickle(data: bytes, source: str, target: str | None) -> Any:
-    """Unpickle a task that was on the device ``source``, to compute on ``target``."""
-    return choose_unpickler(source, target)(io.BytesIO(data)).load()
-
-
 def choose_unpickler(source: str, target: str | None) -> type[pickle.Unpickler]:
     """Return the unpickler for a task that moves from the device ``source`` to ``target``.
 

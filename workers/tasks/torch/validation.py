@@ -26,7 +26,7 @@ from offbeat.workers.tasks.torch.samples import Batch, WholeBatch, drawn, genera
 from offbeat.workers.tasks.torch.scores import Hits, known, known_of_logits, said
 
 if TYPE_CHECKING:
-    from torch import Tensor, nn
+    from torch import Tensor
     from torch.autograd.graph import Node
 
     from offbeat.workers.tasks.torch.model import TorchModel
@@ -124,18 +124,6 @@ def choose_trial_rows(samples: int, batch: int | str) -> tuple[NDArray, tuple[ND
     return spread[0::3].copy(), (spread[1::3][:few].copy(), spread[2::3][:few].copy())
 
 
-def trainable(module: nn.Module) -> dict[str, nn.Parameter]:
-    """Return the module's trainable parameters by name.
-
-    Raises:
-        ConfigError: They cannot form a model vector.
-    """
-    check_module(module)
-    named = {name: p for name, p in module.named_parameters() if p.requires_grad}
-    check_parameters(named)
-    return named
-
-
 def check_module(module: object) -> None:
     """Raise ConfigError unless ``module`` is an initialised module on one device."""
     import torch
@@ -178,18 +166,6 @@ def check_parameters(named: Mapping[str, Tensor]) -> None:
             f"TorchTask: the module's parameters are {dtype}; keep them in torch.float32, and "
             'pass autocast="bfloat16" to compute in lower precision'
         )
-
-
-def tried(task: Any, accuracy: Hits | None) -> tuple[Hits | None, bool]:
-    """Check a ``TorchTask``; return its rule for accuracy, and whether it can be vmapped.
-
-    Raises:
-        ConfigError: A check fails, or the model keeps state outside its buffers.
-    """
-    trial = task.trial
-    findings = check_training_batch(trial, accuracy)
-    check_repeatability(trial)
-    return findings.hits, task.shortcuts.vmap
 
 
 def find_stateful_buffers(trial: Trial) -> list[str]:

@@ -1,6 +1,7 @@
 """What only goes wrong on a device: placement, ignored labels, memory, and waiting."""
 
 import copy
+import io
 import pickle
 
 import numpy as np
@@ -98,7 +99,8 @@ def test_a_pickled_task_takes_no_memory_on_the_senders_gpu(target):
         expected = task.gradient(x, FIRST, FIRST)[1]
         data = pickle.dumps(task)
         simulated.used.clear()
-        received = devices.adopt_task(devices.load_pickle(data, "cuda:1", target), target)
+        unpickler = devices.choose_unpickler("cuda:1", target)(io.BytesIO(data))
+        received = devices.adopt_task(unpickler.load(), target)
         np.testing.assert_array_equal(received.gradient(x, FIRST, FIRST)[1], expected)
         assert simulated.used == ({0} if target == "cuda:0" else set())
 
