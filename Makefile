@@ -68,7 +68,7 @@ rounding: $(VENV)/.installed  ## the tests that compare with stored numbers, wit
 GPU_VENV := build/gpu
 
 # The race also runs after a test has failed. With TESTS, only those tests run.
-gpu:  ## the device tests, the measured rates and a race against DDP on real GPUs, with the torch of PYTHON; options: TESTS="-k ray", RACE=--quick
+gpu:  ## the device tests, the measured rates and a race against DDP on real GPUs, also of an unchanged script, with the torch of PYTHON; options: TESTS="-k ray", RACE=--quick
 	@$(PYTHON) tests/support/require_gpu.py
 	$(PYTHON) -m venv $(GPU_VENV)
 	$(PYTHON) -c 'import sys; print(*filter(None, sys.path), sep="\n")' > \

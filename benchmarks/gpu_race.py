@@ -2,7 +2,8 @@
 
 Each GPU is a rank, and trains a byte-level transformer of 122M parameters with AdamW. The process
 group is NCCL. A step has four micro-batches per rank. In the case "straggler", the last rank
-computes each micro-batch four times. `make gpu` runs this after the device tests.
+computes each micro-batch four times. One contender is DDP's own code with `offbeat.patch_ddp` and
+two bits per entry. `make gpu` runs this after the device tests.
 
 Each contender gets new processes, so one that fails or hangs costs only its own row. For several
 machines, start this script with your own torchrun command; all contenders then share its processes.
@@ -21,7 +22,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from common import arguments, print_table, where
-from gpu_race_training import CASES, MICRO_BATCHES, Record, Settings, time_contender
+from gpu_race_training import CASES, MICRO_BATCHES, UNCHANGED, Record, Settings, time_contender
 from race_settings import DDP, POWER_SGD, SLOWDOWN
 from real_size_settings import CONTENDERS, FLOAT16
 
@@ -45,9 +46,11 @@ FIELD = [
     "motef-auto",
     "motef-auto, balance",
     "motef-pairs",
+    UNCHANGED,
 ]
 CHOICES = [name for name, one in CONTENDERS.items() if not one.is_launched and name != POWER_SGD]
-QUICK_FIELD = [FLOAT16, "allreduce, int4, balance", "async-allreduce"]
+CHOICES.append(UNCHANGED)
+QUICK_FIELD = [FLOAT16, "allreduce, int4, balance", "async-allreduce", UNCHANGED]
 
 
 def read_command(*command: str) -> str:
@@ -173,7 +176,7 @@ def main() -> None:
     defaults: dict[str, Any] = Settings._field_defaults
     args = arguments(
         __doc__,
-        quick_help="three contenders after DDP",
+        quick_help="four contenders after DDP",
         contenders={
             "nargs": "+",
             "choices": CHOICES,
@@ -196,6 +199,7 @@ def main() -> None:
     settings = Settings(*(getattr(args, field) for field in Settings._fields))
     chosen = args.contenders or (QUICK_FIELD if args.quick else FIELD)
     names = list(dict.fromkeys([DDP, *chosen]))
+    names.sort(key=lambda name: name == UNCHANGED)  # last, since a process keeps its patch
     if dist.is_torchelastic_launched():
         race_on_rank(chosen if args.results else names, settings, args.results)
         return

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
-from race_settings import SLOWDOWN
+from race_settings import DDP, SLOWDOWN
 from race_training import accumulate_gradients
 from real_size_settings import CONTENDERS
 from real_size_training import Mark, summarize_marks
@@ -17,7 +17,7 @@ from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compr
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, DistributedSampler
 
-from offbeat import DistributedOptimizer, SharedBatchSampler
+from offbeat import DistributedOptimizer, SharedBatchSampler, patch_ddp
 from offbeat.workers.tasks.lm import BYTES, SHAPES, read_text
 from offbeat.workers.tasks.transformer import Transformer, next_token_loss
 
@@ -26,6 +26,7 @@ MICRO_BATCHES = 4
 SETTLING_STEPS = 8  # DDP settles its buckets in them, and offbeat measures the ranks' speeds
 LR = 1e-4
 HELD_OUT_BATCHES = 4
+UNCHANGED = "unchanged script, rotated2"  # DDP's own code, after one call of ``patch_ddp``
 
 Record = dict[str, Any]
 
@@ -90,7 +91,9 @@ def choose_dtype(device: torch.device) -> torch.dtype:
 def time_contender(name: str, case: str, settings: Settings, device: torch.device) -> Record:
     """Train a contender from the start, and return its figures. Every rank must call it."""
     gc.collect()  # the model of the run before
-    contender, dtype = CONTENDERS[name], choose_dtype(device)
+    if name == UNCHANGED:
+        patch_ddp("allreduce(compressor=rotated2)")
+    contender, dtype = CONTENDERS[DDP if name == UNCHANGED else name], choose_dtype(device)
     training, held_out = load_windows(settings)
     model = Transformer(BYTES, settings.length, *SHAPES[settings.size]).to(device)
     # A straggler repeats its passes on a copy. Unlike a sleep of the host, that occupies its GPU.

@@ -74,6 +74,18 @@ def test_the_race_runs_on_the_cpu_and_balance_has_the_loss_of_ddp():
 
 
 @pytest.mark.wide
+def test_an_unchanged_script_learns_with_two_bits_beside_ddp(gpu_race):
+    assert gpu_race.UNCHANGED in set(gpu_race.FIELD) & set(gpu_race.QUICK_FIELD)
+    done = run_race("--contenders", gpu_race.UNCHANGED)
+    assert done.returncode == 0, done.stderr
+    assert "rotated2" in done.stderr.replace(gpu_race.UNCHANGED, "")  # what was taken over
+    ddp, unchanged = (list(map(float, cells[2::3])) for cells in read_rows(done.stdout).values())
+    assert unchanged != ddp
+    assert unchanged == pytest.approx(ddp, abs=0.05)
+    assert max(unchanged) < 5.4
+
+
+@pytest.mark.wide
 def test_a_contender_that_does_not_end_costs_only_its_row():
     done = run_race("--contenders", "allreduce", "--timeout=0.1")
     assert done.returncode == 1
@@ -81,30 +93,31 @@ def test_a_contender_that_does_not_end_costs_only_its_row():
     assert [cells[0] for cells in read_rows(done.stdout).values()] == ["failed"] * 2
 
 
-def time_contenders(rank, folder, is_simulated):
+def time_contenders(rank, folder, simulated=None):
     with patch.object(sys, "path", [folder, *sys.path]), warnings.catch_warnings():
         warnings.simplefilter("ignore")
         import gpu_race
 
         settings = gpu_race.Settings("cpu", "0.1M", batch=2, length=16, steps=8)
-        if not is_simulated:
+        if simulated is None:
             names, cpu = ["DDP", *gpu_race.FIELD], torch.device("cpu")
             return [gpu_race.time_contender(name, "straggler", settings, cpu) for name in names]
         with (
             simulate_cuda(),
             patch.object(torch.cuda, "get_device_capability", lambda device: (7, 5)),
         ):
-            name, gpu = "allreduce, balance", torch.device("cuda:1")
-            return [gpu_race.time_contender(name, "straggler", settings, gpu)]
+            return gpu_race.time_contender(simulated, "straggler", settings, torch.device("cuda:1"))
 
 
 @pytest.mark.wide
-def test_each_contender_learns_and_a_simulated_gpu_has_the_loss_of_the_cpu():
+def test_each_contender_learns_and_a_simulated_gpu_has_the_loss_of_the_cpu(gpu_race):
     pool = RankPool(2)
     try:
-        records, _ = pool.run(time_contenders, str(SCRIPT.parent), False)
-        (on_gpu,), _ = pool.run(time_contenders, str(SCRIPT.parent), True)
+        on_gpu, _ = pool.run(time_contenders, str(SCRIPT.parent), "allreduce, balance")
+        records, _ = pool.run(time_contenders, str(SCRIPT.parent))
+        unchanged, _ = pool.run(time_contenders, str(SCRIPT.parent), gpu_race.UNCHANGED)
     finally:
         pool.close()
     assert all(one["step_s"] > 0 and one["loss"] < 5.4 for one in records), records
     assert on_gpu["loss"] == pytest.approx(records[0]["loss"], abs=1e-4)
+    assert unchanged["loss"] == pytest.approx(records[-1]["loss"], abs=0.01)
