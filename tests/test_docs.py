@@ -316,13 +316,16 @@ def check_prediction(text, output, folder):
 
 
 def check_deployment(text, output, folder):
-    first, second, *machines = map(float, re.findall(r"final loss ([\d.e-]+)", output))
+    ddp, compressed = map(float, re.findall(r"epoch 5: val loss ([\d.]+)", output))
+    assert ddp != compressed == pytest.approx(ddp, rel=0.01)
+    assert ddp < 2.3
+    machines = list(map(float, re.findall(r"final loss ([\d.e-]+)", output)))
     assert machines == 4 * machines[:1]  # the command's own output, and three logs
-    assert machines[0] < first == second < 0.3
+    assert machines[0] < 0.1
     assert re.search(r"localhost-2 left at step \d+: its connection was closed", output)
     # It may have its copy of the model before its first round. The equal losses show that copy.
     assert re.search(r"localhost-2 joined at step [1-9]", output)
-    assert "restarted" not in (folder / "runs" / "a" / "events.jsonl").read_text()
+    assert "restarted" not in (folder / "runs" / "c" / "events.jsonl").read_text()
 
 
 def check_real_processes(text, output, folder):
@@ -350,7 +353,7 @@ def choose_suite(page):
     if page == ROOT / "README.md":
         return ()
     starts_cluster = re.search(
-        r"torchrun|--engine|offbeat (calibrate|demo|launch|new script)", read_code(page)
+        r"torchrun|--engine|offbeat (calibrate|demo|launch|new (ddp|script))", read_code(page)
     )
     return pytest.mark.soak if starts_cluster else pytest.mark.wide
 

@@ -198,11 +198,11 @@ def partitions(panels: Panels) -> None:
 
 
 def draw_script_timelines(runs: Path) -> Panels:
-    """Draw the same two seconds of four runs of the tutorial on stragglers."""
+    """Draw the same second of four runs of the tutorial on stragglers."""
     titles = {
         "ddp": "ddp",
         "asgrad": "asgrad --balance",
-        "delayed-nesterov-auto": "delayed-nesterov-auto",
+        "delayed-nesterov-auto": "delayed-nesterov-auto --balance",
         "motef-auto": "motef-auto --balance",
     }
     panels: Panels = []
@@ -210,7 +210,7 @@ def draw_script_timelines(runs: Path) -> Panels:
         timeline = summarize_script_timeline(runs / name / "timeline.jsonl", 4)
         with panel(panels, 4.4, 1.6) as axes:
             draw_timeline(axes, timeline, timeline["until_s"])
-            axes.set(xlim=(5, 7), xticks=[5, 6, 7], yticks=range(4))
+            axes.set(xlim=(2, 3), xticks=[2, 2.5, 3], yticks=range(4))
             axes.set_xlabel("emulated seconds (blue: computing)")
             axes.set_title(f"{title}: busy {timeline['shares']['compute']:.0%}")
     return panels

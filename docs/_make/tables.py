@@ -130,14 +130,10 @@ def exports(module_name: str, *main_names: str) -> str:
 
 
 def quote_starter_loop() -> str:
-    """Return the training loop of the script that ``offbeat new script`` writes, as a block."""
-
-    def quote(start: str, end: str) -> str:
-        return textwrap.dedent(new.SCRIPT[new.SCRIPT.index(start) : new.SCRIPT.index(end)])
-
-    setup = quote("    optimizer = torch.optim", "    @torch.no_grad()")
-    code = setup + quote("    for step in range", "    if optimizer.is_main")
-    return f"<!-- not run: offbeat new script has written it -->\n```python\n{code}```"
+    """Return the training loop of the script that ``offbeat new ddp`` writes, as a block."""
+    script = new.DDP_SCRIPT
+    code = textwrap.dedent(script[script.index("    evaluate(0)") : script.rindex("    if rank")])
+    return f"<!-- not run: offbeat new ddp has written it -->\n```python\n{code}```"
 
 
 def list_demo_parts() -> str:

@@ -202,7 +202,7 @@ def demo(
         "\nConclusion" + (" of part 1" if all_parts else ""), style="bold", highlight=False
     )
     demo_script.conclude_race(folder)
-    print_plain("To get this script, and a study of it with three seeds: offbeat new script")
+    print_plain("To get the DDP script, and a study of it with three seeds: offbeat new ddp")
     print_plain(f"report: {folder / demo_script.REPORT}")
 
 

@@ -1,4 +1,4 @@
-"""The main part of ``offbeat demo``: the script of ``offbeat new``, on an emulated cluster."""
+"""The main part of ``offbeat demo``: the scripts of ``offbeat new``, on an emulated cluster."""
 
 import os
 import shlex
@@ -15,7 +15,7 @@ from offbeat.core.atomic_files import write_atomically
 from offbeat.core.errors import ConfigError, OffbeatError, StorageError
 from offbeat.runtime.advice.script_study import Choice, choose_methods
 from offbeat.runtime.api.shown import build_table
-from offbeat.runtime.cli.new import SCRIPT
+from offbeat.runtime.cli.new import DDP_SCRIPT, SCRIPT
 from offbeat.runtime.cli.runs import INTERRUPTED, console, print_plain
 from offbeat.runtime.emulation.fleets import parse_fleet
 from offbeat.runtime.engines.ray.start import start
@@ -36,13 +36,16 @@ from offbeat.runtime.run.loop_evaluations import EVALUATIONS
 from offbeat.runtime.studies.table import SPEEDUP, Target
 from offbeat.workers.fleet.fleet import Outage
 
-TITLE = "A PyTorch script, with a straggler and slow links"
+TITLE = "An unchanged DDP script, with a straggler and slow links"
 FLEET = "4 20ms stragglers=1x4 bandwidth=1Mbit/s evaluations=free"
 OUTAGE = Outage(worker=1, from_s=2.0, to_s=4.0)
-STEPS = 80
-TARGET = Target(metric="val_loss", level=0.3)
+EPOCHS = 5
+OUTAGE_STEPS = 80
+TARGET = Target(metric="val_loss", level=2.3)
 CORE_METHODS = ("AsGrad", "delayed Nesterov", "MoTEF")  # as ``choose_methods`` labels them
-WITH_OUTAGE = "delayed Nesterov with an outage"
+WITH_OUTAGE = "ported with an outage"
+DDP_FILE, PORTED_FILE = Path("train.py"), Path("ported.py")
+PORTED_METHOD = "async-allreduce(compressor=int4)"
 FOLDERS = {label: label.lower().replace(" ", "-") for label in ("ddp", *CORE_METHODS, WITH_OUTAGE)}
 LOG, REPORT = "demo.log", "report.html"
 RECORDS = (  # of one run
@@ -50,7 +53,7 @@ RECORDS = (  # of one run
     *(loop_folder.MACHINES, loop_folder.EVENTS, loop_folder.TIMELINE, EVALUATIONS),
 )
 LIMITS = (
-    "The times are emulated and the model is tiny (19 kB), so the gains on your cluster will "
+    "The times are emulated and the model is tiny (36 kB), so the gains on your cluster will "
     "differ. They come largely from sending fewer bytes and from giving the straggler less work, "
     "which offbeat's all-reduce can do too."
 )
@@ -59,23 +62,29 @@ LIMITS = (
 def race_script(folder: Path, on_ray: bool) -> None:
     """Train with ``ddp``, with each core method, and through an outage, into ``folder``."""
     print_plain(
-        f"Four {'Ray actors' if on_ray else 'processes'} train a digit classifier with the script "
-        "of offbeat new script. A batch takes 20 ms, but 80 ms on one straggler, and the links "
-        f"carry 1 Mbit/s. Each of the {len(FOLDERS)} runs has {STEPS} steps.\n"
+        f"Four {'Ray actors' if on_ray else 'processes'} train a tiny language model for {EPOCHS} "
+        "epochs with the script of offbeat new ddp, which does not import offbeat. A batch takes "
+        "20 ms, but 80 ms on one straggler, and the links carry 1 Mbit/s. In the last run, the "
+        "ported script of offbeat new script loses a worker.\n"
     )
     engine = parse_engine("ray" if on_ray else None)
-    options = {"save_every_s": 0}
-    base = FleetPlan(
-        parse_fleet(FLEET), FLEET, engine, Path("train.py"), [], folder.resolve(), options=options
-    )
+    arguments = ["--epochs", str(EPOCHS)]
+    base = FleetPlan(parse_fleet(FLEET), FLEET, engine, DDP_FILE, arguments, folder.resolve())
     with _claim_folder(folder), _start_cluster(base) as fork_server:
-        _train("ddp", Choice("ddp"), base, fork_server)
+        _train_unchanged("ddp", Choice("ddp"), base, fork_server)
         choices = choose_methods(base.fleet, base.out / FOLDERS["ddp"])  # as offbeat advise does
         for label in CORE_METHODS:
-            _train(label, choices[label], base, fork_server)
-        fleet = replace(base.fleet, outages=[OUTAGE], on_outage="lose")
-        failing = replace(base, fleet=fleet, fleet_text=f"{FLEET} outages=1")
-        _train(WITH_OUTAGE, choices["delayed Nesterov"], failing, fork_server)
+            _train_unchanged(label, choices[label], base, fork_server)
+        failing = replace(
+            base,
+            fleet=replace(base.fleet, outages=[OUTAGE], on_outage="lose"),
+            fleet_text=f"{FLEET} outages=1",
+            script=PORTED_FILE,
+            arguments=[PORTED_METHOD, "--steps", str(OUTAGE_STEPS)],
+            options={"save_every_s": 0},
+        )
+        words = ["--script", str(PORTED_FILE), "--", PORTED_METHOD]
+        _train(WITH_OUTAGE, words, failing, fork_server)
 
 
 @contextmanager
@@ -99,13 +108,14 @@ def _claim_folder(folder: Path) -> Iterator[None]:
 
 @contextmanager
 def _start_cluster(plan: FleetPlan) -> Iterator[str]:
-    """Write the script, and start one Ray and one fork server for all runs.
+    """Write the scripts, and start one Ray and one fork server for all runs.
 
     Yields:
         The fork server's address, or "" on a system that cannot fork.
     """
     with tempfile.TemporaryDirectory() as scratch, chdir(scratch), ExitStack() as stack:
-        plan.script.write_text(SCRIPT, encoding="utf-8")
+        DDP_FILE.write_text(DDP_SCRIPT, encoding="utf-8")
+        PORTED_FILE.write_text(SCRIPT, encoding="utf-8")
         address = ""
         if plan.has_fork_server:
             variables = make_thread_variables(plan, system.count_usable_cores() / len(plan.names))
@@ -118,12 +128,19 @@ def _start_cluster(plan: FleetPlan) -> Iterator[str]:
         yield address
 
 
-def _train(label: str, choice: Choice, base: FleetPlan, fork_server: str) -> None:
-    """Do what ``offbeat launch --fleet`` does, but write its output to the demo's log."""
-    words = [choice.algorithm, *(["--balance"] if choice.is_balanced else [])]
-    number = list(FOLDERS).index(label) + 1
-    print_plain(f"[{number}/{len(FOLDERS)}] {label}: train.py {shlex.join(words)}")
-    plan = replace(base, arguments=[*words, "--steps", str(STEPS)], out=base.out / FOLDERS[label])
+def _train_unchanged(label: str, choice: Choice, base: FleetPlan, fork_server: str) -> None:
+    options = {"is_unchanged": True, "metric": ["val loss"], "algorithm": choice.algorithm}
+    words = ["--ddp", str(base.script), "--algorithm", choice.algorithm]
+    if choice.is_balanced:
+        options["balance"] = "batch-size"
+        words += ["--balance", "batch-size"]
+    _train(label, words, replace(base, options=options), fork_server)
+
+
+def _train(label: str, words: list[str], base: FleetPlan, fork_server: str) -> None:
+    """Do what ``offbeat launch --fleet`` does with these words, but write to the demo's log."""
+    print_plain(f"[{list(FOLDERS).index(label) + 1}/{len(FOLDERS)}] {label}: {shlex.join(words)}")
+    plan = replace(base, out=base.out / FOLDERS[label])
     with (
         (base.out / LOG).open("a", encoding="utf-8") as log,
         redirect_stdout(log),
@@ -140,7 +157,8 @@ def _train(label: str, choice: Choice, base: FleetPlan, fork_server: str) -> Non
 
 def conclude_race(folder: Path) -> None:
     """Write the report of the runs in ``folder``, and print their table and their verdict."""
-    runs = {label: read_runs(folder / name)[0] for label, name in FOLDERS.items()}
+    labels = "ddp", *CORE_METHODS  # the ported script has another model
+    runs = {label: read_runs(folder / FOLDERS[label])[0] for label in labels}
     for label, run in runs.items():
         run.axes = {"label.method": label}
     outage = _describe_outage(folder / FOLDERS[WITH_OUTAGE])
@@ -150,22 +168,23 @@ def conclude_race(folder: Path) -> None:
     write_atomically(folder / REPORT, render_page(data).encode())
 
     headings = ["method", f"seconds to\n{TARGET.metric} {TARGET.level:g}", "times as\nfast as ddp"]
-    rows = [[label, *_format_gain(run.row)] for label, run in runs.items()]
-    console.print(build_table(headings, rows))
+    rows = [[label, *_format_result(run.row)] for label, run in runs.items()]
+    console.print(build_table([*headings, f"last\n{TARGET.metric}"], rows))
     print_plain(f"\n{data['answer']}\n\n{outage}\n\n{LIMITS}\n")
 
 
-def _format_gain(row: Mapping[str, float | None]) -> list[str]:
-    """Return a run's seconds to the target, and its gain over ``ddp`` on the same fleet."""
+def _format_result(row: Mapping[str, float | None]) -> list[str]:
+    """Return a run's seconds to the target, its gain over ``ddp``, and its last result."""
     seconds, gain = row.get(TIME), row.get(SPEEDUP)
-    return [f"{seconds:.1f}" if seconds else "not reached", f"{gain:.1f}" if gain else ""]
+    reached = f"{seconds:.1f}" if seconds else "not reached"
+    return [reached, f"{gain:.1f}" if gain else "", f"{row[TARGET.metric]:.3f}"]
 
 
 def _describe_outage(folder: Path) -> str:
     """Return when the lost machine of a run has left and rejoined."""
     left, *later = loop_folder.read_events(folder)
-    text = f"In the outage, worker {left.machine} was killed after {left.time_s:.1f} s"
-    text += ", which would have ended real DDP. The others trained on"
+    text = "A lost machine ends a DDP script, but not a ported one. In the last run, worker "
+    text += f"{left.machine} was killed after {left.time_s:.1f} s. The others trained on"
     for event in later:
         if (event.machine, event.event) == (left.machine, "joined"):
             steps = event.step - left.step

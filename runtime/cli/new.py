@@ -10,6 +10,103 @@ import typer
 
 from offbeat.core.errors import ConfigError, StorageError, suggest_name
 
+DDP_SCRIPT = """\
+# A plain DistributedDataParallel script, as for: torchrun --nproc-per-node 2 train.py
+# It learns to predict a character of Python's manual from the four before it.
+import argparse
+import os
+from pydoc_data.topics import topics
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.utils.data import DataLoader, DistributedSampler
+
+
+def main():
+    parser = argparse.ArgumentParser()
+    parser.add_argument("--epochs", type=int, default=5)
+    parser.add_argument("--lr", type=float, default=0.05)
+    parser.add_argument("--seed", type=int, default=0)
+    parser.add_argument("--non-iid", action="store_true", help="give each rank its own classes")
+    parser.add_argument("--save", default="model.pt")
+    args = parser.parse_args()
+
+    has_own_gpu = torch.cuda.device_count() >= int(os.environ["LOCAL_WORLD_SIZE"])
+    device = f"cuda:{os.environ['LOCAL_RANK']}" if has_own_gpu else "cpu"
+    if has_own_gpu:
+        torch.cuda.set_device(device)
+    dist.init_process_group("nccl" if has_own_gpu else "gloo")
+    rank, ranks = dist.get_rank(), dist.get_world_size()
+    torch.manual_seed(args.seed)
+
+    text = " ".join(" ".join(topics.values()).split()).encode("ascii", "ignore")
+    windows = torch.tensor(list(text)).unfold(0, 5, 16)[:20480]
+    is_held_out = torch.arange(len(windows)) % 5 == 0
+    data, held_out = windows[~is_held_out], windows[is_held_out]
+    sampler = DistributedSampler(data, seed=args.seed)
+    if args.non_iid:
+        data = data[data[:, -1].argsort(stable=True)].split(len(data) // ranks)[rank]
+        sampler = DistributedSampler(data, num_replicas=1, rank=0, seed=args.seed)
+    loader = DataLoader(data, batch_size=128, sampler=sampler)
+
+    layers = nn.Embedding(128, 8), nn.Flatten(), nn.Linear(32, 48), nn.ReLU(), nn.Linear(48, 128)
+    model = nn.Sequential(*layers).to(device)
+    ddp = nn.parallel.DistributedDataParallel(model)
+    optimizer = torch.optim.AdamW(ddp.parameters(), lr=args.lr)
+    scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, args.epochs * len(loader))
+
+    def compute_loss(module, batch):
+        batch = batch.to(device)
+        return nn.functional.cross_entropy(module(batch[:, :-1]), batch[:, -1])
+
+    @torch.no_grad()
+    def evaluate(epoch):
+        if rank == 0:
+            print(f"epoch {epoch}: val loss {compute_loss(model, held_out):.4f}")
+
+    evaluate(0)
+    for epoch in range(args.epochs):
+        sampler.set_epoch(epoch)
+        for batch in loader:
+            optimizer.zero_grad()
+            compute_loss(ddp, batch).backward()
+            optimizer.step()
+            scheduler.step()
+        evaluate(epoch + 1)
+    if rank == 0:
+        torch.save(model.state_dict(), args.save)
+    dist.destroy_process_group()
+
+
+if __name__ == "__main__":  # a loader's workers may import this file
+    main()
+"""
+DDP_STUDY = """\
+# Which method reaches the target first? Run it with: offbeat study {path}
+seeds = 3
+
+[experiment]
+ddp = {command}
+metric = "val loss"
+# Four workers take 20 ms for a batch, except that one is four times slower. Links of 1 Mbit/s are
+# to this model of 36 kB what 1 Gbit/s is to one of 36 MB. Evaluations cost no transfers.
+fleet = "4 20ms stragglers=1x4 bandwidth=1Mbit/s evaluations=free"
+balance = true
+
+# These lists are paired.
+[[zip]]
+label.method = ["all-reduce", "AsGrad", "delayed Nesterov", "MoTEF"]
+algorithm = [
+    "allreduce(compressor=int4)",
+    "asgrad(compressor=int4)",
+    "delayed-nesterov-auto(compressor=int4)",
+    "motef-pairs",
+]
+
+[target]
+val_loss = 2.3
+"""
 SCRIPT = """\
 import argparse
 import os
@@ -208,6 +305,20 @@ stragglers = "1x10"           # one worker is ten times slower
 [stop]
 seconds = 3000
 """
+STARTERS = {  # the script, how to launch it, its study, and its arguments there
+    "ddp": (
+        DDP_SCRIPT,
+        '--balance batch-size --metric "val loss" --ddp {}',
+        DDP_STUDY,
+        "--seed {seed}",
+    ),
+    "script": (
+        SCRIPT,
+        "--script {} -- delayed-nesterov-auto",
+        SCRIPT_STUDY,
+        "{algorithm} {balance} {topology} --seed {seed}",
+    ),
+}
 KINDS = {  # the template, its test class, and further arguments of offbeat.run
     "method": (METHOD, "ServerMethod", ""),
     "gossip": (GOSSIP, "GossipMethod", ', "ring"'),
@@ -215,25 +326,19 @@ KINDS = {  # the template, its test class, and further arguments of offbeat.run
 
 
 def new(
-    kind: Annotated[str, typer.Argument(help=f"script, experiment, {', '.join(KINDS)}")],
+    kind: Annotated[
+        str,
+        typer.Argument(
+            help=f"ddp (a plain DDP script), script (a ported one), experiment, {', '.join(KINDS)}"
+        ),
+    ],
     name: Annotated[
         str, typer.Argument(help="The file's name, or a method's class, as MyMethod.")
     ] = "",
 ) -> None:
     """Write a training script with its study, an experiment, or a custom method."""
-    if kind == "script":
-        path = Path(f"{name.removesuffix('.py') or 'train'}.py")
-        study = path.with_name(f"{path.stem}-study.toml")
-        name = quote(path.name).replace("{", "{{").replace("}", "}}")
-        command = f"{name} {{algorithm}} {{balance}} {{topology}} --seed {{seed}}"
-        _create(path, SCRIPT)
-        typer.echo(
-            f'{path}: run it with: offbeat launch --fleet "4 20ms stragglers=1x4" '
-            f"--script {quote(str(path))} -- delayed-nesterov-auto"
-        )
-        text = SCRIPT_STUDY.format(path=study.name, command=json.dumps(command, ensure_ascii=False))
-        _create(study, text)
-        typer.echo(f"{study}: compare the methods with: offbeat study {quote(str(study))}")
+    if kind in STARTERS:
+        _write_starter(Path(f"{name.removesuffix('.py') or 'train'}.py"), *STARTERS[kind])
         return
     if kind == "experiment":
         name = name or "experiment"
@@ -242,7 +347,7 @@ def new(
         typer.echo(f"{path}: run it with: offbeat run {path}")
         return
     if kind not in KINDS:
-        known = ["script", "experiment", *KINDS]
+        known = [*STARTERS, "experiment", *KINDS]
         raise ConfigError(f'cannot make a new "{kind}"{suggest_name(kind, known)}')
     if not name.isidentifier():
         raise ConfigError(f'"{name}" is not a Python name. Name the class, as in MyMethod.')
@@ -264,6 +369,18 @@ def new(
         f'--script train.py --also "{path}:{class_name}"'
     )
     typer.echo(f"{test}: test it with: pytest {test}")
+
+
+def _write_starter(path: Path, script: str, launch: str, study: str, arguments: str) -> None:
+    """Write a script and its study, and print the commands that run them."""
+    _create(path, script)
+    launch = launch.format(quote(str(path)))
+    typer.echo(f'{path}: run it with: offbeat launch --fleet "4 20ms stragglers=1x4" {launch}')
+    study_path = path.with_name(f"{path.stem}-study.toml")
+    name = quote(path.name).replace("{", "{{").replace("}", "}}")
+    command = json.dumps(f"{name} {arguments}", ensure_ascii=False)
+    _create(study_path, study.format(path=study_path.name, command=command))
+    typer.echo(f"{study_path}: compare the methods with: offbeat study {quote(str(study_path))}")
 
 
 def _create(path: Path, text: str) -> None:

@@ -101,14 +101,19 @@ def test_each_core_method_beats_ddp_on_ray_actors_and_a_lost_worker_returns(tmp_
     for label, name in demo_script.FOLDERS.items():
         settings = tomllib.loads((folder / name / "experiment.toml").read_text())
         assert settings["launch"]["machines"] == "Ray actors"
+        if label == demo_script.WITH_OUTAGE:
+            continue
         seconds[label] = float(re.search(rf"^{label} +([\d.]+)", output, re.MULTILINE)[1])
         rows = read_rows(folder / name / "evaluations.jsonl")
-        first = next(row for row in rows if row["values"]["val_loss"] <= 0.3)
+        first = next(row for row in rows if row["values"]["val_loss"] <= 2.3)
         before_s = max(row["time_s"] for row in rows if row["step"] < first["step"])
         assert before_s - 0.05 < seconds[label] < first["time_s"] + 0.05
-    for label, least_gain in {"AsGrad": 1.4, "delayed Nesterov": 3, "MoTEF": 3}.items():
+        last = rows[-1]["values"]["val_loss"]
+        assert re.search(rf"^{label} .* {last:.3f}$", output, re.MULTILINE)
+        assert last < (2.3 if label == "delayed Nesterov" else 2.22)
+    for label, least_gain in {"AsGrad": 3, "delayed Nesterov": 5, "MoTEF": 8}.items():
         gain = float(re.search(rf"^{label} +[\d.]+ +([\d.]+)", output, re.MULTILINE)[1])
-        assert gain == pytest.approx(seconds["ddp"] / seconds[label], abs=0.1)
+        assert gain == pytest.approx(seconds["ddp"] / seconds[label], rel=0.03)
         assert gain > least_gain
 
     failing = folder / demo_script.FOLDERS[demo_script.WITH_OUTAGE]
@@ -118,7 +123,7 @@ def test_each_core_method_beats_ddp_on_ray_actors_and_a_lost_worker_returns(tmp_
     assert joined["step"] > left["step"] + 8
     summary = json.loads((failing / "summary.json").read_text())
     assert [worker["away_s"] >= 2 for worker in summary["workers"]] == [False, True, False, False]
-    assert (summary["alive"], summary["step"]) == (4, demo_script.STEPS)
+    assert (summary["alive"], summary["step"]) == (4, demo_script.OUTAGE_STEPS)
     assert f"rejoined at {joined['time_s']:.1f} s" in output
 
     assert output.splitlines()[-1] == "report: runs/demo/starter/report.html"
@@ -151,19 +156,20 @@ def short_part(monkeypatch):
 @pytest.mark.wide
 def test_a_second_demo_without_ray_replaces_only_the_first(tmp_path, monkeypatch, short_part):
     monkeypatch.setattr(demo, "find_spec", lambda name: None)
-    monkeypatch.setattr(demo_script, "STEPS", 20)
+    monkeypatch.setattr(demo_script, "OUTAGE_STEPS", 22)
+    monkeypatch.setattr(demo_script, "EPOCHS", 2)
     assert "pip install" not in invoke("demo", "--out", str(tmp_path), "--no-ray")
     assert not (tmp_path / short_part.name).exists()
     own_files = [tmp_path / name / "notes.txt" for name in ("", "starter", "starter/ddp")]
     for path in own_files:
         path.write_text("mine")
 
-    monkeypatch.setattr(demo_script, "STEPS", 22)
+    monkeypatch.setattr(demo_script, "EPOCHS", 1)
     output = invoke("demo", "--out", str(tmp_path), "--all")
     assert "pip install" in output
-    assert "No setting reaches val_loss 0.3" in output  # the conclusion follows the runs
+    assert "No setting reaches val_loss 2.3" in output  # the conclusion follows the runs
     assert "finished before it could rejoin" in output
-    assert json.loads((tmp_path / "starter/ddp/summary.json").read_text())["step"] == 22
+    assert json.loads((tmp_path / "starter/ddp/summary.json").read_text())["step"] == 32
     assert [path.read_text() for path in own_files] == ["mine"] * 3
     assert (tmp_path / short_part.name / "picture.png").exists()
 

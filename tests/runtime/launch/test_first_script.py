@@ -247,6 +247,13 @@ def test_the_starters_study_has_four_methods_and_three_seeds(tmp_path):
     assert len({tuple(table["arguments"]) for table in tables}) == 12
 
 
+def test_the_ddp_starter_does_not_import_offbeat_and_has_a_study_too(tmp_path):
+    new("ddp", str(tmp_path / "my script"))
+    assert "offbeat" not in (tmp_path / "my script.py").read_text()
+    tables = [cell.table for cell in Study.read(tmp_path / "my script-study.toml").plan({})[1]]
+    assert len({repr(table) for table in tables}) == 12
+
+
 ON_SIMULATED_GPU = """
 import sys
 sys.path.append({support!r})
