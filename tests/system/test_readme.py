@@ -16,7 +16,7 @@ MARK = "<!-- not run: tested in tests/system/test_readme.py -->\n"
 COMMAND_AND_OUTPUT = re.compile(f"{MARK}(```sh\n.*?```\n).*?(```text\n.*?```\n)", re.DOTALL)
 METHOD = "motef-pairs"
 # Another processor's rounding changes these by more than the 3% that other numbers may differ.
-UNSTABLE = re.compile(r"[\d.]+% (better|worse)\.|, rate_factor .*")
+UNSTABLE = re.compile(r"[\d.]+% (better|worse)\.|(?<=s,) rate_factor .*")
 
 
 def run_command(folder, word, method=METHOD):
@@ -61,7 +61,7 @@ def test_the_advice_for_the_starter_is_the_one_shown(tmp_path):
 @pytest.mark.parametrize(
     "method",
     [
-        pytest.param("asgrad -- --non-iid", marks=pytest.mark.soak),
+        pytest.param("asgrad", marks=pytest.mark.soak),
         pytest.param("delayed-nesterov-auto", marks=pytest.mark.soak),
         pytest.param(METHOD, marks=pytest.mark.wide),
     ],
@@ -81,7 +81,7 @@ def test_the_core_methods_learn_on_emulated_ray_actors(method, tmp_path):
 @pytest.mark.parametrize(
     "method",
     [
-        pytest.param("asgrad", marks=pytest.mark.soak),
+        pytest.param("asgrad -- --non-iid", marks=pytest.mark.soak),
         pytest.param("delayed-nesterov-auto", marks=pytest.mark.soak),
         pytest.param(METHOD, marks=pytest.mark.wide),
     ],

@@ -156,7 +156,7 @@ def short_part(monkeypatch):
 @pytest.mark.wide
 def test_a_second_demo_without_ray_replaces_only_the_first(tmp_path, monkeypatch, short_part):
     monkeypatch.setattr(demo, "find_spec", lambda name: None)
-    monkeypatch.setattr(demo_script, "OUTAGE_STEPS", 22)
+    monkeypatch.setattr(demo_script, "OUTAGE_STEPS", 14)
     monkeypatch.setattr(demo_script, "EPOCHS", 2)
     assert "pip install" not in invoke("demo", "--out", str(tmp_path), "--no-ray")
     assert not (tmp_path / short_part.name).exists()
