@@ -20,7 +20,7 @@ exclude_patterns = [".*", "build", "runs", "docs/_make"]
 myst_heading_anchors = 3
 nitpicky = True
 # The annotations of attributes name types that have no page here.
-nitpick_ignore_regex = [("py:class", ".*")]
+nitpick_ignore_regex = [("py:class", ".*"), ("py:type", r"numpy\..*")]
 napoleon_use_ivar = True  # lists "Attributes:" as fields, instead of describing them a second time
 
 autodoc_typehints = "none"
