@@ -187,6 +187,28 @@ def test_a_script_equals_a_plain_loop_and_keeps_its_groups(kind, pool):
     np.testing.assert_allclose(first[0], replay(kind, first[1]), atol=1e-10)
 
 
+@pytest.mark.parametrize("case", ["default", "own choice", "transposed weight", "transposed state"])
+def test_a_large_model_takes_the_same_short_steps_with_the_fused_kernel(case):
+    def take_steps(**options):
+        torch.manual_seed(0)
+        weight = torch.randn(1024, 1024)
+        p = nn.Parameter(weight.T if case == "transposed weight" else weight)
+        optimizer, fused = torch.optim.AdamW([p], 0.01, **options), []
+        for step in range(3):
+            p.grad = torch.randn(p.shape)
+            with StepChanges(parts=N, form=StepForm.SHORT).apply_to(optimizer):
+                fused.append(optimizer.param_groups[0]["fused"])
+                optimizer.step()
+            assert optimizer.param_groups[0]["fused"] is None
+            if case == "transposed state" and not step:
+                optimizer.state[p]["exp_avg"] = optimizer.state[p]["exp_avg"].T.contiguous().T
+        return p.detach(), fused[-1]
+
+    weight, is_fused = take_steps(**{"foreach": True} if case == "own choice" else {})
+    torch.testing.assert_close(weight, take_steps(foreach=False)[0])
+    assert bool(is_fused) == (case == "default")
+
+
 def list_warnings(rank, is_plain):
     model, inputs, targets = make_problem()
     inner = OPTIMIZERS["AdamW"](model.parameters())

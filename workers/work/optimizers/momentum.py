@@ -7,7 +7,7 @@ from enum import StrEnum
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from offbeat.core.tensors import is_tensor
-from offbeat.workers.work.optimizers.short_steps import list_spread_betas
+from offbeat.workers.work.optimizers.short_steps import can_fuse, list_spread_betas
 from offbeat.workers.work.optimizers.trial_steps import (
     DEFAULT_EPS,
     StepTraits,
@@ -114,6 +114,8 @@ class StepChanges(NamedTuple):
                 is_adaptive = traits.is_adaptive and self.form is not StepForm.WHOLE
                 factor = (self.rate_factor if is_adaptive else limit) / self.steps
                 changes |= self._list_rates(optimizer, group, traits, limit)
+            if self.form is StepForm.SHORT and can_fuse(optimizer, group):
+                changes["fused"] = True
             factors.append(factor)
             originals.append((group, {key: group[key] for key in changes}))
             group.update(changes)

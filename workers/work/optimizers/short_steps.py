@@ -20,6 +20,7 @@ BETA_KEYS = ("betas", "momentum", "beta1", "alpha")
 DIGITS = 14  # of a root, whose last bit could otherwise differ between two replicas' C libraries
 # An average must decay by two units in its last place in each step. Otherwise rounding stops it.
 MAX_BFLOAT16_BETA = 1 - 2**-6
+MIN_FUSED_ENTRIES = 2**20  # a smaller group's step takes a millisecond or two either way
 
 
 def has_known_steps(optimizer: "Optimizer") -> bool:
@@ -54,6 +55,32 @@ def has_sparse_updates(optimizer: "Optimizer") -> bool:
         bool(optimizer.state.get(p)) if p.grad is None else p.grad.is_sparse
         for group in optimizer.param_groups
         for p in group["params"]
+    )
+
+
+def can_fuse(optimizer: "Optimizer", group: Mapping[str, Any]) -> bool:
+    """Return whether a group's short steps should use the fused kernel of Adam on the CPU.
+
+    It is several times faster than the default there. A choice that the user has made stays. On a
+    GPU it would need the step counts on the device, where a checkpoint of DDP does not have them.
+    """
+    import torch
+
+    tensors = group["params"]
+    return (
+        type(optimizer) in (torch.optim.Adam, torch.optim.AdamW)
+        and (group["fused"], group["foreach"]) == (None, None)
+        and not (group["capturable"] or group["differentiable"])
+        and not any(map(is_tensor, (group["lr"], *group["betas"])))
+        and sum(p.numel() for p in tensors) >= MIN_FUSED_ENTRIES
+        and all(type(p) is torch.nn.Parameter and p.is_cpu for p in tensors)
+        and all(p.dtype == torch.float32 and p.is_contiguous() for p in tensors)
+        and all(  # the kernel ignores strides
+            one.is_contiguous()
+            for p in tensors
+            for one in (p.grad, *optimizer.state.get(p, {}).values())
+            if is_tensor(one)
+        )
     )
 
 
