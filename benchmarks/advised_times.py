@@ -79,7 +79,7 @@ def describe_entrant(race: Race, entrant: Entrant) -> dict[str, Any]:
     return {
         "method": name_entrant(entrant),
         "algorithm": entrant.axes["algorithm"],
-        "balance": "micro-batches" if entrant.axes["balance"] else "",
+        "balance": "yes" if entrant.axes["balance"] else "",
         "local_steps": get_recorded(entrant).get(TRAINING_LOOP, {}).get("local_steps", 1),
         "lr": entrant.axes["lr"],
         "steps": entrant.axes["length"],

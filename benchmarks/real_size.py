@@ -37,12 +37,12 @@ BALANCED = "allreduce, balance"
 DILOCO = "async-diloco, int4"
 TWO_BITS = "allreduce, rotated2"
 MOTEF, ONE_BIT = "motef-auto", "motef-pairs"
-SHUFFLED, NESTEROV = "shuffled-auto, int4, balance", "delayed-nesterov-auto, int4"
+ASGRAD, NESTEROV = "asgrad, int4, balance", "delayed-nesterov-auto, int4"
 LAUNCHED_INT4 = ["launch, int4", "launch, allreduce, int4"]
 QUICK_FIELDS = {  # the contenders that run after DDP
     "equal": ["allreduce", "async-allreduce", "launch", MOTEF, f"launch, {MOTEF}", ONE_BIT],
     "equal, micro-batches": [BALANCED],
-    "straggler": [BALANCED, f"{MOTEF}, balance", SHUFFLED],
+    "straggler": [BALANCED, f"{MOTEF}, balance", ASGRAD],
     "slow links": [
         POWER_SGD,
         "allreduce, int4",
@@ -76,7 +76,6 @@ FURTHER_FIELDS = {  # those that a full race adds
         DILOCO,
         "dsgd",
         "launch",
-        "asgrad, int4, balance",
         "launch, asgrad, int4, balance",
     ],
     "slow links": [
@@ -84,7 +83,6 @@ FURTHER_FIELDS = {  # those that a full race adds
         DILOCO,
         "dsgd",
         MOTEF,
-        "shuffled-auto, int4",
         "asgrad, int4",
         "launch, asgrad, int4",
         "asgrad, rotated2",
@@ -100,20 +98,20 @@ FURTHER_FIELDS = {  # those that a full race adds
 README_FIELDS = {  # those of the docs' table of offbeat launch
     "equal": [
         "launch, allreduce, int4",
-        "launch, shuffled-auto, int4",
+        "launch, asgrad, int4",
         f"launch, {NESTEROV}",
         f"launch, {MOTEF}",
     ],
     "straggler": [
         "launch, allreduce, int4, balance",
-        f"launch, {SHUFFLED}",
+        f"launch, {ASGRAD}",
         f"launch, {NESTEROV}",
         f"launch, {MOTEF}, balance",
     ],
     "slow links": [
         POWER_SGD,
         "launch, allreduce, int4",
-        "launch, shuffled-auto, int4",
+        "launch, asgrad, int4",
         f"launch, {NESTEROV}",
         f"launch, {ONE_BIT}",
     ],
@@ -134,7 +132,7 @@ AIMS = {  # in times DDP's speed
     ("slow links", ONE_BIT): 4.0,
     ("slow links", f"launch, {ONE_BIT}"): 4.0,
     ("straggler", f"{MOTEF}, balance"): 2.6,
-    ("straggler", SHUFFLED): 2.0,
+    ("straggler", ASGRAD): 2.0,
     ("both", NESTEROV): 4.0,
 }
 TIMED_STEPS = 5
@@ -147,7 +145,7 @@ def plan_run(name: str, case: str, steps: int, parameters: int, step_s: float) -
         steps = max(steps // 2, 1)
     if name.endswith(NESTEROV):  # its ranks wait once per job, so the span needs several
         steps = max(steps, 2 * contender.local_steps)
-    elif contender.method.startswith(("asgrad", "shuffled")):  # its queues come and go
+    elif contender.method.startswith("asgrad"):  # its queues come and go
         steps *= 2
     whole_rounds = contender.local_steps * math.ceil(steps / contender.local_steps)
     return Run(name, case, whole_rounds, parameters, step_s)

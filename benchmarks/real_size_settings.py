@@ -45,7 +45,6 @@ ASYNC_INT4 = Contender(method="async-allreduce(compressor=int4)")
 MOTEF = Contender(method="motef-auto", topology="ring")
 MOTEF_ONE_BIT = MOTEF._replace(method="motef-auto(compressor=rotated1)")
 ASGRAD = Contender(method="asgrad(compressor=int4)")
-SHUFFLED = Contender(method="shuffled-auto(compressor=int4)")
 CONTENDERS = {
     DDP: Contender(hook="allreduce"),
     FLOAT16: Contender(hook="float16"),
@@ -63,8 +62,6 @@ CONTENDERS = {
     "asgrad, int4": ASGRAD,
     "asgrad, rotated2": Contender(method="asgrad(compressor=rotated2)"),
     "asgrad, int4, balance": ASGRAD._replace(divides_steps=True),
-    "shuffled-auto, int4": SHUFFLED,
-    "shuffled-auto, int4, balance": SHUFFLED._replace(divides_steps=True),
     "delayed-nesterov-auto, int4": Contender(
         method="delayed-nesterov-auto(compressor=int4)", local_steps=8
     ),
@@ -87,8 +84,6 @@ LAUNCHED = (
     "allreduce, int4",
     "allreduce, rotated2",
     "allreduce, int4, balance",
-    "shuffled-auto, int4",
-    "shuffled-auto, int4, balance",
     "delayed-nesterov-auto, int4",
     "motef-auto",
     "motef-auto, balance",

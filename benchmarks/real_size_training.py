@@ -23,6 +23,7 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
 from offbeat import DistributedOptimizer, SharedBatchSampler
+from offbeat.algorithms.compression.entry_scales import EAGER_ROUNDS
 
 FORWARD_SHARE = 1 / 3  # of a pass
 BURST_BYTES = 2**20  # with less, the kernel's shaper would take much of the processors' time
@@ -149,8 +150,9 @@ def count_settling_steps(run: Run) -> int:
         return BALANCED_GOSSIP_STEPS
     if contender.topology and CASES[run.case].stragglers:
         return RANKS  # gossip nodes run ahead of a straggler, until its delay has reached them all
-    if contender.method.startswith(("asgrad", "shuffled")):
-        return RANKS  # jobs queue at a straggler until its speed is known
+    if contender.method.startswith("asgrad"):
+        # Jobs queue at a straggler until its speed is known, and the first frames update the scales.
+        return RANKS if run.optimizer == "SGD" and "int4" in contender.method else EAGER_ROUNDS
     if contender.topology:
         return WARM_STEPS  # a node's thread is still allocating its copies after the warm-up
     return max(WARM_STEPS, contender.local_steps) if contender.depends_on_time else 0

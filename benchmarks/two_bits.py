@@ -23,7 +23,7 @@ from torch.utils.data import TensorDataset
 from offbeat.algorithms.compression import COMPRESSORS
 from offbeat.algorithms.compression.partition import Partition, PartReducer
 
-EXAMPLE = runpy.run_path(str(Path(__file__).parents[1] / "examples/language_model.py"))
+EXAMPLE = runpy.run_path(str(Path(__file__).parents[1] / "examples/language_model_ddp.py"))
 SEEDS = 1, 2, 3
 MUON_RATE = 0.02
 

@@ -1,95 +1,20 @@
-"""A small transformer learns four kinds of text that come with Python and PyTorch.
+"""The port of ``language_model_ddp.py``, in which fast workers can take more batches.
 
 torchrun --nproc-per-node 4 examples/language_model.py motef-pairs
 
-``benchmarks/advised_times.py`` gives it to ``offbeat advise --script``. Every step has 32 windows
-of 32 bytes, however many workers share them.
+``benchmarks/advised_times.py`` gives it to ``offbeat advise --script``.
 """
 
 import argparse
-import math
-import sysconfig
 from contextlib import nullcontext
-from pathlib import Path
 
 import torch
-from torch import nn
-from torch.nn.functional import cross_entropy, scaled_dot_product_attention
+from language_model_ddp import HELD_OUT_WINDOWS, STEP_WINDOWS, Transformer, load_windows, scale_rate
 from torch.utils.data import DataLoader
 
 import offbeat
 
-CONTEXT, WIDTH, HEADS, LAYERS, SYMBOLS = 32, 64, 4, 2, 128
-STEP_WINDOWS = 32
-KIND_BYTES = 330_000
-HELD_OUT_WINDOWS = 128  # of each kind
 EVALUATION_STEPS = 200
-
-
-class Block(nn.Module):
-    """Attention and a perceptron. Each head prefers near bytes by its own slope, as in ALiBi."""
-
-    def __init__(self):
-        super().__init__()
-        distances = torch.arange(CONTEXT)[:, None] - torch.arange(CONTEXT)
-        slopes = 2.0 ** -torch.arange(HEADS)[None, :, None, None]
-        self.bias = (-slopes * distances).masked_fill(distances < 0, -math.inf)
-        self.attend = nn.Sequential(nn.LayerNorm(WIDTH), nn.Linear(WIDTH, 3 * WIDTH, bias=False))
-        self.project = nn.Linear(WIDTH, WIDTH, bias=False)
-        self.transform = nn.Sequential(
-            nn.LayerNorm(WIDTH),
-            nn.Linear(WIDTH, 4 * WIDTH, bias=False),
-            nn.GELU(),
-            nn.Linear(4 * WIDTH, WIDTH, bias=False),
-        )
-
-    def forward(self, x):
-        queries, keys, values = self.attend(x).unflatten(2, (3, HEADS, -1)).permute(2, 0, 3, 1, 4)
-        attended = scaled_dot_product_attention(queries, keys, values, self.bias)
-        x = x + self.project(attended.transpose(1, 2).flatten(2))
-        return x + self.transform(x)
-
-
-class Transformer(nn.Module):
-    """A language model of 115,000 parameters, whose symbols are ASCII characters."""
-
-    def __init__(self):
-        super().__init__()
-        self.embed = nn.Embedding(SYMBOLS, WIDTH)
-        self.blocks = nn.Sequential(*(Block() for _ in range(LAYERS)))
-        self.predict = nn.Sequential(nn.LayerNorm(WIDTH), nn.Linear(WIDTH, SYMBOLS))
-
-    def forward(self, windows):
-        """Return the loss of predicting each byte of the windows from those before it."""
-        logits = self.predict(self.blocks(self.embed(windows[:, :-1])))
-        return cross_entropy(logits.flatten(0, 1), windows[:, 1:].flatten())
-
-
-def read_files(folder, pattern):
-    """Return enough of the files' text, with single spaces between the words."""
-    text = ""
-    for path in sorted(folder.glob(pattern)):
-        text += " ".join(path.read_text("utf-8").split())
-        if len(text) > KIND_BYTES:
-            break
-    return text
-
-
-def load_windows():
-    """Return the shuffled windows of prose, Python, C++ and YAML, as ``[4, n, CONTEXT + 1]``."""
-    from pydoc_data.topics import topics
-
-    packages = Path(torch.__file__).parents[1]
-    texts = [
-        " ".join(" ".join(topics.values()).split()),
-        read_files(Path(sysconfig.get_path("stdlib")), "[a-z]*.py"),
-        read_files(packages / "torch/include/c10/core", "*.h"),
-        read_files(packages / "torchgen/packaged/ATen/native", "*.yaml"),
-    ]
-    rows = [bytearray(text.encode("ascii", "ignore")[:KIND_BYTES]) for text in texts]
-    symbols = torch.stack([torch.frombuffer(row, dtype=torch.uint8) for row in rows]).long()
-    windows = symbols.unfold(1, CONTEXT + 1, CONTEXT + 1)
-    return windows[:, torch.randperm(windows.shape[1], generator=torch.Generator().manual_seed(0))]
 
 
 def make_loader(train, batch, has_own_text, seed):
@@ -102,12 +27,6 @@ def make_loader(train, batch, has_own_text, seed):
     own = train.flatten(0, 1).tensor_split(offbeat.get_world_size())[rank]
     generator = torch.Generator().manual_seed(1000 * seed + rank)
     return DataLoader(own, batch, shuffle=True, drop_last=True, generator=generator)
-
-
-def scale_rate(step, steps):
-    """Return the factor of a warm-up in a tenth of the steps, and of a cosine decay."""
-    cosine = 0.5 * (1 + math.cos(math.pi * min(step / steps, 1)))
-    return min(10 * (step + 1) / steps, 0.05 + 0.95 * cosine)
 
 
 def main():
