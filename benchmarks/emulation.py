@@ -50,7 +50,7 @@ METHODS = {  # with whether it has ``balance`` against a straggler
     "allreduce(compressor=rotated2)": True,
     "async-allreduce(compressor=int4, overlap=true)": False,
     "async-diloco(compressor=int4)": False,
-    "shuffled-auto(compressor=int4)": True,
+    "asgrad(compressor=int4)": True,
     "delayed-nesterov-auto(compressor=int4)": False,
     "motef-auto": True,
     "motef-pairs": True,

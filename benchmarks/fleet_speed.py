@@ -47,7 +47,7 @@ optimizer.close()
 while not os.path.exists("measured"):
     time.sleep(0.1)
 """
-MOTEF, NESTEROV, ASGRAD = "motef-auto", "delayed-nesterov-auto", "shuffled-auto"
+MOTEF, NESTEROV, ASGRAD = "motef-auto", "delayed-nesterov-auto", "asgrad"
 # MoTEF's timed steps, by the number of workers. They include at least one round of all machines.
 STEPS = {4: 128, 8: 128, 16: 64, 64: 64}
 WARM_STEPS = 5

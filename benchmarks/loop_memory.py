@@ -76,7 +76,6 @@ ROWS = [
     ("dsgd", {"topology": "one-peer-exponential"}),
     ("motef-pairs", {"topology": "one-peer-hypercube"}),
     ("asgrad(compressor=int4)", {}),
-    ("shuffled-auto(compressor=int4)", {}),
     ("delayed-nesterov-auto(compressor=int4, correct_drift=false)", {}),
     ("delayed-nesterov-auto(compressor=int4, correct_drift=true)", {}),
 ]

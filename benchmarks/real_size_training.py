@@ -151,7 +151,7 @@ def count_settling_steps(run: Run) -> int:
     if contender.topology and CASES[run.case].stragglers:
         return RANKS  # gossip nodes run ahead of a straggler, until its delay has reached them all
     if contender.method.startswith("asgrad"):
-        # Jobs queue at a straggler until its speed is known, and the first frames update the scales.
+        # Jobs queue at a straggler until its speed is known. Each early frame updates the scales.
         return RANKS if run.optimizer == "SGD" and "int4" in contender.method else EAGER_ROUNDS
     if contender.topology:
         return WARM_STEPS  # a node's thread is still allocating its copies after the warm-up
