@@ -1,6 +1,7 @@
 """``optimizer.count_epochs`` and ``optimizer.is_main``, also when the machines change."""
 
 import json
+from types import SimpleNamespace
 
 import pytest
 import tomli_w
@@ -10,6 +11,7 @@ from gossip_ranks import N, save_and_load
 from torch.utils.data import DataLoader, TensorDataset
 
 import offbeat
+from offbeat.runtime.distributed.peers.script.joining import Start, _make_initial_ledger
 
 SCRIPT = """
 import json, sys, torch, offbeat
@@ -94,6 +96,14 @@ def test_a_run_on_other_machines_trains_all_its_epochs(method, before, after, st
     assert f"had {before} ranks, and it now has {after}" in run.output
     assert f"a step had {4 * before} samples" in run.output
     assert f"an epoch had {30 // before} steps, and now has {30 // after}" in run.output
+
+
+@pytest.mark.parametrize(("ranks", "batches"), [(2, 94), (3, 144), (1, 44)])
+def test_a_resumed_run_still_owes_the_batches_that_its_stop_has_skipped(ranks, batches):
+    """It stopped at step 50 on two ranks, with 94 of that step's 100 batches."""
+    position = json.dumps({"history": ["run", 94, 94, 2], "feeds": {}})
+    start = Start(50, position, b"", is_saved=True, lost=None)
+    assert _make_initial_ledger(SimpleNamespace(world_size=ranks), start)[0].batches == batches
 
 
 @pytest.mark.parametrize(

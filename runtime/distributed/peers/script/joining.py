@@ -127,6 +127,8 @@ def _make_initial_ledger(launch: LaunchSettings, start: Start) -> tuple[Ledger, 
             progress, batches = saved_progress, saved_batches
         elif start.step:
             log.warning(RESIZED, start.step, size, launch.world_size)
+            # An asynchronous run stops some steps ahead of its batches, and still owes those.
+            batches = max(batches - (start.step * size - saved_batches), 1)
     if start.is_saved:  # also after only one round, it has trained
         progress = max(progress, BEGUN)
     if start.is_reopened:  # so it wins against the same state on a machine without --continue
