@@ -377,16 +377,19 @@ class DelayedNesterovStepper(Stepper, RoundMethod[ServerDetail]):
         return min(self._steps / self._job.steps, 1.0)
 
     def estimate_pace(self) -> tuple[int, float | None]:
+        """Count this replica's own steps, since it must use all batches that it has reserved."""
         reports, steps = self._reports, self._setup.local_steps
         own = reports.get(self.rounds.index)
-        if own is None or not all(report.seconds > 0 for report in reports.values()):
+        if own is None:  # it may be a straggler; the dealer's three rounds then reserve one job
+            return math.ceil(steps / 3), self._processes.weight * self._server.n
+        if not all(report.seconds > 0 for report in reports.values()):
             return steps, self._processes.weight * self._server.n
         rate = sum(report.processes * report.steps / report.seconds for report in reports.values())
         # One lucky batch can make a replica seem very fast. But the rounds count all finished
         # jobs, so no replica has more than one job's batches that are yet to be counted.
         uncounted = steps * sum(report.processes for report in reports.values())
-        job_steps = own.steps if self._job is None else self._job.steps
-        return steps, min(rate * own.seconds / own.steps, uncounted / job_steps)
+        run_batches = min(rate * own.seconds / own.steps, uncounted / self._job.steps)
+        return max(own.steps, self._job.steps) if self._follows_clock else steps, run_batches
 
     # -- The server's steps ----------------------------------------------------------------------
 

@@ -254,6 +254,17 @@ def test_the_ddp_starter_does_not_import_offbeat_and_has_a_study_too(tmp_path):
     assert len({repr(table) for table in tables}) == 12
 
 
+@pytest.mark.wide
+def test_short_epochs_do_not_make_delayed_nesterov_wait_for_a_straggler(tmp_path):
+    """An epoch ends only when its reserved batches are used, so a straggler must reserve few."""
+    new("script", str(tmp_path / "train"))
+    fleet, method = "4 20ms stragglers=1x4", "delayed-nesterov-auto"
+    with launch_fleet(tmp_path, "--fleet", fleet, script="train.py", arguments=[method]) as run:
+        run.check_end(0)
+    # The fleet takes 16 batches in 16 * 20 ms / 3.25, and DDP in 4 * 80 ms.
+    assert run.summary["time_s"] < 1.25 * 100 * 16 * 0.02 / 3.25
+
+
 ON_SIMULATED_GPU = """
 import sys
 sys.path.append({support!r})
