@@ -282,7 +282,7 @@ def list_methods(
         choices["2-bit async all-reduce"] = Choice("async-allreduce(compressor=rotated2)", balances)
     if is_unchanged:
         del choices["async all-reduce"]
-    if has_own_data:  # which may or may not be alike
+    if has_own_data and balances and not is_unchanged:  # the default corrects, but cannot balance
         corrected = add_options("delayed-nesterov-auto", "correct_drift=true")
         choices["corrected Nesterov"] = Choice(corrected, balances)
     for text in further:
