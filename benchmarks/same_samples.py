@@ -19,10 +19,9 @@ from offbeat.runtime.studies import race
 SCRIPT = ROOT / "examples/language_model_ddp.py"
 RATES = "0.005,0.01,0.02"
 GPT2 = "4 500ms parameters=124M"  # the job for which the script's model stands in
-CLUSTERS = {  # each fleet, and the script's arguments for it
-    "slow links": (f"{GPT2} bandwidth=1Gbit/s", []),
-    "straggler": (f"{GPT2} bandwidth=10Gbit/s stragglers=1x3", []),
-    "own text": (f"{GPT2} bandwidth=200Mbit/s latency_s=10ms", ["--own-text"]),
+CLUSTERS = {
+    "slow links": f"{GPT2} bandwidth=1Gbit/s",
+    "straggler": f"{GPT2} bandwidth=10Gbit/s stragglers=1x3",
 }
 METHODS = {
     "int4 all-reduce": "allreduce(compressor=int4)",
@@ -34,14 +33,14 @@ def run_race(
     cluster: str, choices: dict[str, Choice], steps: int, rates: str, folder: Path
 ) -> race.Race:
     """Return the race of these methods against DDP, which reuses the runs in the folder."""
-    fleet, own = CLUSTERS[cluster]
-    arguments = ["--steps", "{length}", "--lr", "{lr}", "--seed", "{seed}", *own]
+    fleet = CLUSTERS[cluster]
+    arguments = ["--steps", "{length}", "--lr", "{lr}", "--seed", "{seed}"]
     request = make_request(
         SCRIPT, arguments, fleet, length=str(steps), tune=[f"lr={rates}"], metrics=["val loss"]
     )
     table = make_study_table(request, DDP | choices, "val_loss")
     table["tune"]["widen"] = True  # further rates, if the best one is at the edge
-    table[race.SECTION].pop("equal_speeds", None)  # the other clusters have them
+    table[race.SECTION].pop("equal_speeds", None)  # the other cluster has them
     return offbeat.study(table, folder, retry=True).study.race
 
 
