@@ -35,11 +35,15 @@ class WorkCosts(NamedTuple):
         share_s: Copying and compressing after each share of a step.
         update_s: Decoding and adding each gradient or mean that arrives.
         step_s: A step of the optimiser on it. One step per share is part of the batch's time.
+        thread_s: The host's work on the buckets that a GPU sends during its backward pass.
+        overlap: The share of that pass that is left when the first bucket is complete.
     """
 
     share_s: float = 0.0
     update_s: float = 0.0
     step_s: float = 0.0
+    thread_s: float = 0.0
+    overlap: float = 0.0
 
 
 class BatchPacer(ABC):
@@ -177,7 +181,9 @@ class GivenTimes(BatchPacer):
 
     def finish_work(self) -> None:
         if self._end_s < math.inf:
-            self._script.sleep_until(self._end_s + self._costs.share_s)
+            costs = self._costs
+            late_s = max(costs.thread_s - costs.overlap * self._backward_s, 0.0)
+            self._script.sleep_until(self._end_s + max(costs.share_s, late_s))
             self._end_s = math.inf
             self._pass_bytes = self._reached_bytes / self._batches or self._pass_bytes
 

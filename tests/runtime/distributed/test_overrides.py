@@ -143,3 +143,12 @@ def test_a_script_is_charged_the_rates_of_the_fleets_device(device, rate, launch
     setup, _ = launch(GOSSIP, algorithm="ddp")
     fleet = Fleet(rates={"host_pass": 1e6, "gpu_pass": 1e8}, parameters=1000, device=device)
     assert estimate_work_costs(fleet, setup).share_s == pytest.approx(4 * 1000 / rate)
+
+
+@pytest.mark.parametrize(("device", "thread_s"), [("cpu", 0), ("cuda", 0.3 * 4 * 3 / 4)])
+def test_buckets_move_the_hosts_work_beside_a_gpu_and_lose_none(device, thread_s, launch):
+    setup, _ = launch(GOSSIP, algorithm="allreduce(compressor=rotated2)")
+    fleet = Fleet(rates={"host_rotate": 1e3}, parameters=1000, device=device)
+    whole, costs = estimate_work_costs(fleet, setup), estimate_work_costs(fleet, setup, buckets=4)
+    assert costs.thread_s == pytest.approx(thread_s)
+    assert costs.share_s + costs.update_s + costs.thread_s == pytest.approx(whole.share_s)

@@ -93,6 +93,16 @@ def test_a_share_includes_one_step_of_the_optimiser_and_further_ones_are_charged
     assert script.now_s == pytest.approx(1.23 + 2 * 4.03)
 
 
+@pytest.mark.parametrize(("thread_s", "end_s"), [(1.0, 3.1), (2.0, 3.5)])
+def test_the_hosts_work_on_early_buckets_is_hidden_by_the_backward_pass(thread_s, end_s):
+    """That pass takes 2 s, and the first of its four buckets is complete 1.5 s before its end."""
+    script, costs = LoneScript(), {"share_s": 0.1, "thread_s": thread_s, "overlap": 0.75}
+    pacer = pace_last_worker(parse_fleet("1 3s"), script, [2**23] * 4, **costs)
+    pacer.begin_share(1)
+    pacer.end_share()
+    assert script.now_s == pytest.approx(end_s)
+
+
 def test_a_straggler_without_speeds_multiplies_its_own_time():
     script = LoneScript()
     pacer = MeasuredTimes(script, Report(), [], factor=4, wait_for_gpu=None)

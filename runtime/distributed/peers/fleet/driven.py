@@ -9,7 +9,7 @@ import torch
 
 from offbeat.core.logs import log
 from offbeat.core.parameter_vector import get_local
-from offbeat.runtime.allreduce.buckets import choose_bucket_bytes, scale_bucket_sizes
+from offbeat.runtime.allreduce.buckets import Layout, choose_bucket_bytes, scale_bucket_sizes
 from offbeat.runtime.distributed.comm.transport import wait_for_stream
 from offbeat.runtime.distributed.model.parameters import LoopParameters, compute_checksums
 from offbeat.runtime.distributed.peers.fleet.emulated_costs import (
@@ -109,7 +109,10 @@ def make_pacer(launch: LaunchSettings, setup: Setup) -> BatchPacer | None:
     sizes = [round(bucket_scale * size) for size in sizes]
     if sum(sizes) <= choose_bucket_bytes(setup.method.compressor, sum(sizes)):
         sizes = []
-    pacer = machine.make_pacer(sizes, estimate_work_costs(fleet, setup), wait_for_gpu)
+    layout = Layout(setup.method.compressor, setup.parameters.sizes)
+    is_early = not rings and launch.processes[launch.index] == 1  # else DDP completes the gradient
+    buckets = len(layout.list_buckets(setup.parameters.dtype.itemsize)) if is_early else 1
+    pacer = machine.make_pacer(sizes, estimate_work_costs(fleet, setup, buckets), wait_for_gpu)
     machine.adjust_message = MessageCosts(setup, pacer, scale, rings).adjust_message
     return pacer
 

@@ -29,8 +29,12 @@ def _has_gpu(fleet: Fleet, setup: Setup) -> bool:
     return (fleet.device or setup.parameters.device.type) != "cpu"
 
 
-def estimate_work_costs(fleet: Fleet, setup: Setup) -> WorkCosts:
-    """Return the seconds that the method's own work takes on the fleet's kind of device."""
+def estimate_work_costs(fleet: Fleet, setup: Setup, buckets: int = 1) -> WorkCosts:
+    """Return the seconds that the method's own work takes on the fleet's kind of device.
+
+    An all-reduce sends so many ``buckets``, of which all but the last leave in the backward pass.
+    Beside a GPU, the host works on those meanwhile. On the CPU, that pass needs the same cores.
+    """
     if (rates := fleet.rates) is None:
         return WorkCosts()
     compressor, parameters = setup.method.compressor, setup.parameters
@@ -48,7 +52,12 @@ def estimate_work_costs(fleet: Fleet, setup: Setup) -> WorkCosts:
     if setup.has_outer_step:
         return WorkCosts(update_s=exchange_s / setup.fragments)
     step_s = time_steps({"own_pass": ADAPTIVE_PASSES if setup.is_adaptive else SGD_PASSES})
-    return WorkCosts(share_s=exchange_s, update_s=time_steps(path.per_worker), step_s=step_s)
+    if not (path.overlaps and has_gpu and buckets > 1):
+        return WorkCosts(share_s=exchange_s, update_s=time_steps(path.per_worker), step_s=step_s)
+    on_host = {step: models for step, models in path.staged.items() if not step.startswith("own")}
+    overlap = 1 - 1 / buckets
+    thread_s, last_s = overlap * time_steps(on_host), time_steps(path.staged) / buckets
+    return WorkCosts(exchange_s - thread_s - last_s, last_s, step_s, thread_s, overlap)
 
 
 def make_ddp_rings(fleet: Fleet, setup: Setup) -> dict[Averaging, DDPRing]:
