@@ -9,7 +9,7 @@ import argparse
 from pathlib import Path
 from typing import Any
 
-from advised_times import ROOT, STEPS, describe_entrant
+from advised_times import RATES, ROOT, STEPS, describe_entrant
 from common import RESULTS, SAVE, save_rows, where
 
 import offbeat
@@ -17,7 +17,6 @@ from offbeat.runtime.advice.script_study import DDP, HOOKS, Choice, make_request
 from offbeat.runtime.studies import race
 
 SCRIPT = ROOT / "examples/language_model_ddp.py"
-RATES = "0.005,0.01,0.02"
 GPT2 = "4 500ms parameters=124M"  # the job for which the script's model stands in
 CLUSTERS = {
     "slow links": f"{GPT2} bandwidth=1Gbit/s",
