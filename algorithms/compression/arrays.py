@@ -21,8 +21,6 @@ from offbeat.core.tensors import (
 if TYPE_CHECKING:
     import torch
 
-__all__: list[str] = []
-
 DEVICE_CHUNK = 2**22  # the fewest entries that a device processes at a time
 
 

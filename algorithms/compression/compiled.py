@@ -14,8 +14,6 @@ import numpy as np
 from offbeat.core.fast_paths import is_reference_path_forced, use_fast_path
 from offbeat.core.jit import compile_loop, import_numba
 
-__all__: list[str] = []
-
 LOADING_ENTRIES = 2**20  # a row of this length repays the import within a hundred steps
 ROTATED_LOADING_ENTRIES = 2**17  # the array code of a rotation is much slower than the others
 MIN_ENTRIES = 2**12  # from here on, a row uses loops that are loaded already

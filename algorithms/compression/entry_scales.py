@@ -40,8 +40,6 @@ from offbeat.algorithms.compression.row_formats import (
 from offbeat.core.errors import PeerError
 from offbeat.core.tensors import get_namespace, is_tensor, to_numpy
 
-__all__: list[str] = []
-
 MAX_BOOST = 22  # a factor of four million
 GAIN = 2  # bits per update
 EAGER_ROUNDS = 16  # each of them is an update, so that a boost soon reaches its maximum

@@ -16,8 +16,6 @@ from numba import boolean, float32, float64, int32, int64, njit, types, uint8, u
 from numba.extending import intrinsic
 from numpy.typing import NDArray
 
-__all__: list[str] = []
-
 # numba's cache notices only changes of this file, so it imports no constants.
 BLOCK = 128  # of the signs, and of an all-reduce's rows
 MAGNITUDE = 0x7FFFFFFF

@@ -69,8 +69,6 @@ from offbeat.core.tensors import (
     to_numpy,
 )
 
-__all__: list[str] = []
-
 HOST_PIECE = 2**17  # entries at a time: more leave the cache, and fewer need too many calls
 MIN_LOOPED_ENTRIES = 2**13  # a shorter part is decoded for all nodes in one call
 

@@ -53,8 +53,6 @@ from offbeat.algorithms.compression.row_formats import (
 )
 from offbeat.core.tensors import cache_device_constants, get_namespace, is_tensor, to_device
 
-__all__: list[str] = []
-
 DENSE, MASKED, SPIKY = range(3)
 OUTER_LEVEL = 0.996**2  # the squared threshold of a normal entry, with the least squared error
 DROWNED = 2.0**-21  # of a block's squared norm: an entry below 1/128 of its root mean square

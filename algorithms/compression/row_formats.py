@@ -12,8 +12,6 @@ from offbeat.algorithms.compression.absmax import STEPS
 from offbeat.algorithms.compression.arrays import allocate_like, cast, view_as
 from offbeat.core.tensors import get_namespace, is_tensor
 
-__all__: list[str] = []
-
 # Bit patterns of float32.
 MAGNITUDE = 0x7FFFFFFF
 SMALLEST_NORMAL = 0x00800000
