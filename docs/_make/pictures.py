@@ -20,7 +20,6 @@ from offbeat.workers.tasks import logistic
 
 WIDE = 7.2  # inches
 ARROW = {"arrowstyle": "-|>", "shrinkA": 0, "shrinkB": 0, "lw": 1}
-CHARTED_METHODS = "AsGrad", "delayed Nesterov", "MoTEF", "async DiLoCo"
 
 
 def run_three_workers(
@@ -217,28 +216,31 @@ def draw_script_timelines(runs: Path) -> Panels:
 
 
 def draw_gains(panels: Panels) -> None:
-    """Draw the methods' gains over DDP on each cluster of ``advised_times.py``."""
-    for cluster, title in results.CLUSTERS.items():
-        times = results.AdvisedTimes(cluster)
-        bars = {"DDP": times.rows[results.BASELINE]}
-        bars[f"DDP, {times.best_hook['method']}"] = times.best_hook
-        bars["int4 all-reduce"] = times.rows["all-reduce"]
-        bars |= {method: times.rows[method] for method in CHARTED_METHODS}
-        longest = max(float(row["gain"]) for row in bars.values())
-        with panel(panels, 3.8, 2.4) as axes:
-            for position, (label, row) in enumerate(bars.items()):
+    """Draw the methods' gains over DDP on each cluster of ``same_samples.py``."""
+    for cluster, title in results.SAME_SAMPLES.items():
+        times = results.AdvisedTimes(cluster, "same_samples")
+        steps = times.rows[results.BASELINE]["steps"]
+        longest = max(float(row["gain"]) for row in times.rows.values())
+        with panel(panels, 4.4, 2.2) as axes:
+            labels = []
+            for position, (method, row) in enumerate(times.rows.items()):
                 gain, is_winner = float(row["gain"]), row is times.winner
-                colour = SOFT if label.startswith("DDP") else COLOURS[0 if is_winner else 5]
+                is_ddp = row["algorithm"].startswith(results.BASELINE)
+                hook = "" if method == results.BASELINE else f", {method}"
+                labels.append(f"DDP{hook}" if is_ddp else f"offbeat, {method.split()[0]}")
+                colour = SOFT if is_ddp else COLOURS[0]
                 style = {"color": colour, "alpha": 1 if is_winner else 0.45}
                 text = f"{gain:.1f}x"
                 if row["ends_well"] == "no":
                     style = {"fill": False, "edgecolor": colour}
                     text += f", loss {results.format_excess_loss(row)}"
+                elif row["steps"] != steps:
+                    text += f", {int(row['steps']) / int(steps) - 1:+.0%} samples"
                 axes.barh(position, gain, 0.7, **style)
                 weight = "bold" if is_winner else "normal"
                 axes.text(gain + longest / 40, position, text, va="center", weight=weight)
-            axes.set(xlim=(0, 2 * longest), xticks=[], xlabel="times sooner; hollow: ends worse")
-            axes.set_yticks(range(len(bars)), list(bars))
+            axes.set(xlim=(0, 1.6 * longest), xticks=[], xlabel="times sooner at DDP's loss")
+            axes.set_yticks(range(len(labels)), labels)
             axes.invert_yaxis()
             axes.tick_params(axis="y", length=0)
             axes.spines["bottom"].set_visible(False)

@@ -15,6 +15,10 @@ CLUSTERS = {  # the clusters of advised_times.py, as the README describes them
     "slow links": "4 workers on slow links",
     "own text": "8 workers on very slow links, with different text",
 }
+SAME_SAMPLES = {  # likewise, those of same_samples.py
+    "slow links": "4 workers at 1 Gbit/s",
+    "straggler": "4 workers, one 3 times slower",
+}
 
 Row = dict[str, str]
 
@@ -41,14 +45,14 @@ def tabulate_saved(script: str) -> str:
 
 
 class AdvisedTimes:
-    """One cluster's results of ``advised_times.py``.
+    """One cluster's results of ``advised_times.py``, or of ``same_samples.py``.
 
     Attributes:
         rows: Each method's row, by its name.
     """
 
-    def __init__(self, cluster: str) -> None:
-        rows = read_csv("advised_times.csv")
+    def __init__(self, cluster: str, script: str = "advised_times") -> None:
+        rows = read_csv(f"{script}.csv")
         self.rows = {row["method"]: row for row in rows if row["cluster"] == cluster}
 
     def find_soonest(self, methods: Iterable[str]) -> Row:
@@ -76,7 +80,7 @@ def format_excess_loss(row: Row) -> str:
     return f"{float(row['loss']) / float(row['ddp_loss']) - 1:+z.1%}"
 
 
-def tabulate_gains() -> str:
+def tabulate_gains(script: str = "advised_times") -> str:
     """Return each method's gain over DDP and its loss, also after DDP's steps if it has more."""
 
     def describe_method(times: AdvisedTimes, method: str) -> str:
@@ -92,10 +96,11 @@ def tabulate_gains() -> str:
             text += f" after {row['steps']} steps; {excess:+.1%} after {steps}"
         return f"({text})" if row["seeds"] == "1" else text
 
-    columns = [AdvisedTimes(cluster) for cluster in CLUSTERS]
+    clusters = SAME_SAMPLES if script == "same_samples" else CLUSTERS
+    columns = [AdvisedTimes(cluster, script) for cluster in clusters]
     methods = dict.fromkeys(method for times in columns for method in times.rows)
     rows = [[one, *(describe_method(times, one) for times in columns)] for one in methods]
-    return format_table(["Times sooner, loss", *CLUSTERS], rows)
+    return format_table(["Times sooner, loss", *clusters], rows)
 
 
 def tabulate_winners() -> str:
