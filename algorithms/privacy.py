@@ -77,3 +77,14 @@ def noise_for(epsilon: float, messages: int, clip: float, delta: float) -> float
     rho = (math.sqrt(log + epsilon) - math.sqrt(log)) ** 2
     bound = sensitivity / math.sqrt(2 * rho)
     return _find_least(lambda s: _compute_delta(epsilon, sensitivity / s) <= delta, bound)
+
+
+def paper_noise(epsilon: float, messages: int, clip: float, delta: float) -> float:
+    """Return the noise level of the Clip21-SGD2M paper: clip sqrt(messages ln(1/delta)) / epsilon.
+
+    The authors omit a constant factor, so this noise spends more than ``epsilon``:
+
+    >>> [round(spent(400, 1.0, paper_noise(e, 400, 1.0, 1e-3), 1e-3), 1) for e in (1, 4, 16)]
+    [2.2, 13.4, 110.9]
+    """
+    return clip / epsilon * math.sqrt(messages * math.log(1 / delta))

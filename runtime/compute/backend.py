@@ -125,6 +125,9 @@ class ComputeBackend(ABC):
         """Return fields about the worker processes for ``offbeat status``."""
         return {}
 
+    def checkpointed(self, step: int) -> None:  # noqa: B027 - optional hook
+        """Signals that all results up to ``step`` are on disk."""
+
     def ended(self, reason: str) -> None:  # noqa: B027 - optional hook
         """Called with ``Result.reason`` when the run has ended, before ``close``."""
 

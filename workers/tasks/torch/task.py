@@ -12,7 +12,8 @@ model and the data, and build the other parts when they first need them.
 """
 
 import copy
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, Literal, Self, cast
 
@@ -42,7 +43,7 @@ from offbeat.workers.tasks.torch.deferred_checks import DEFERS_CHECKS
 from offbeat.workers.tasks.torch.division import Division, DivisionOptions
 from offbeat.workers.tasks.torch.execution import VMAP_FROM, Execution
 from offbeat.workers.tasks.torch.features import find_main_input
-from offbeat.workers.tasks.torch.samples import Batch, Samples
+from offbeat.workers.tasks.torch.samples import Batch, Samples, generators
 from offbeat.workers.tasks.torch.scope import SCOPE, EvaluationScope
 from offbeat.workers.tasks.torch.task_data import JOBS, Collate, TaskData
 
@@ -51,7 +52,7 @@ if TYPE_CHECKING:  # these import torch, which takes a second
     from torch import Tensor, nn
 
     from offbeat.workers.tasks.torch.evaluation import DataSplit, ModelEvaluator
-    from offbeat.workers.tasks.torch.gradients import Gradients, Minibatches
+    from offbeat.workers.tasks.torch.gradients import Gradients, Minibatches, Vmapped
     from offbeat.workers.tasks.torch.jobs import Seeded
     from offbeat.workers.tasks.torch.model import Objective, TorchModel
     from offbeat.workers.tasks.torch.shortcuts import Shortcuts
@@ -696,6 +697,17 @@ class TorchTask(Task):
         """Return ``x`` for loading into the module; a copy, if the module might write to it."""
         return self._gradients.copy_for_module(x)
 
+    def together(
+        self,
+        x: "Tensor",
+        rows: NDArray,
+        numbers: list[int],
+        seed: Callable[[int], None],
+        call: "Vmapped | None" = None,
+    ) -> tuple["Tensor", "Tensor"]:
+        """Return the losses and gradients of k jobs from one call of ``vmap``."""
+        return self._gradients.compute_vmapped(x, rows, numbers, seed, call)
+
     # -- Evaluation ----------------------------------------------------------------------------
 
     @synchronized
@@ -769,6 +781,12 @@ class TorchTask(Task):
         change = make_noise(noise, draw) if noise else None
         train = self._splits[TRAIN]
         return mark_correct(self._evaluator, train, rows, self.load(x), buffers, change)
+
+    @contextmanager
+    def evaluating(self) -> Iterator[Callable[[int], None]]:
+        """Within the block the module is in eval mode, and the generators can be seeded."""
+        with self._torch_model.evaluation_mode(), generators(self.device) as seed:
+            yield seed
 
     def count_samples(self) -> dict[str, int]:
         """Return the sizes of "train", and of "holdout", "validation" and "test" if it has them."""
