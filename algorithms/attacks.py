@@ -18,6 +18,22 @@ from offbeat.algorithms.base import ATTACKS
 from offbeat.algorithms.server.contract import Server
 from offbeat.core.registry import NonNegative, Positive, Spec
 
+__all__ = [
+    "Attack",
+    "Attackers",
+    "InnerProduct",
+    "LittleIsEnough",
+    "Noise",
+    "Overheard",
+    "ShiftBack",
+    "SignFlip",
+    "alie",
+    "ipm",
+    "noise",
+    "shift_back",
+    "sign_flip",
+]
+
 
 class Overheard(NamedTuple):
     """What colluding attackers observe in one round.

@@ -13,6 +13,8 @@ where Phi is the standard normal distribution function. Amplification by samplin
 import math
 from collections.abc import Callable
 
+__all__ = ["noise_for", "paper_noise", "spent"]
+
 BISECTIONS = 200  # more than a double has bits
 
 

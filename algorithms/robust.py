@@ -19,6 +19,24 @@ from offbeat.algorithms.compression.clip import clipped
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import Positive, PositiveInt, Spec
 
+__all__ = [
+    "Aggregator",
+    "Bucketing",
+    "CentredClip",
+    "CoordinateMedian",
+    "GeometricMedian",
+    "Krum",
+    "Mean",
+    "TrimmedMean",
+    "bucketing",
+    "centred_clip",
+    "coordinate_median",
+    "geometric_median",
+    "krum",
+    "mean",
+    "trimmed_mean",
+]
+
 TINY = 1e-12  # a row this close to the estimate, relative to the median distance, coincides with it
 
 

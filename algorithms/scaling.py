@@ -24,6 +24,8 @@ from dataclasses import dataclass
 
 from offbeat.core.errors import ConfigError
 
+__all__ = ["NoiseSetting", "scaled", "scaled_adam", "stationary"]
+
 
 @dataclass(frozen=True, kw_only=True)
 class NoiseSetting:

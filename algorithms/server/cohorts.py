@@ -10,6 +10,8 @@ from offbeat.algorithms.server.contract import Algorithm, Server, Update
 from offbeat.algorithms.server.method import Combine
 from offbeat.core.errors import ConfigError
 
+__all__ = ["Cohorts"]
+
 
 def check_cohort(cohort: int | None, n: int) -> None:
     """Raise ConfigError if the cohort is larger than the number of workers."""

@@ -19,6 +19,24 @@ from offbeat.algorithms.server.arithmetic import divide
 from offbeat.algorithms.server.contract import Algorithm, Server, Update
 from offbeat.core.errors import ConfigError
 
+__all__ = [
+    "BarrierMean",
+    "Buffer",
+    "Clip",
+    "DiscardStale",
+    "Finisher",
+    "Method",
+    "Permuted",
+    "Picker",
+    "Plan",
+    "Rule",
+    "Schedule",
+    "StalenessWeight",
+    "StepSize",
+    "Uniform",
+    "stacks",
+]
+
 UPDATE_FIELDS = tuple(Update.__annotations__)
 
 Combine = Callable[[Server, NDArray, list[int]], NDArray]

@@ -15,6 +15,8 @@ from offbeat.algorithms.server.contract import Server, Update
 from offbeat.algorithms.server.method import Rule
 from offbeat.core.tensors import get_namespace
 
+__all__ = ["Adam", "Compensate", "DelayedNesterov", "Momentum"]
+
 
 @dataclass
 class Momentum(Rule):
