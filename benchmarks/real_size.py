@@ -1,6 +1,6 @@
 """Race DistributedDataParallel (DDP) and its hooks against offbeat, with a model of real size.
 
-It reports seconds per step, and says nothing about the loss: ``advised_times.py`` measures that.
+It reports seconds per step, and says nothing about the loss: ``time_to_loss.py`` measures that.
 Four real ranks hold 25M parameters in 24 layers. Each layer sleeps in place of a GPU, forwards and
 backwards, so that an all-reduce can overlap the backward pass. A step computes for 1.5 s. Cases:
 

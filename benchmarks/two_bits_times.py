@@ -1,11 +1,12 @@
-"""Emulate DDP's steps with each all-reduce, on the slow clusters of ``advised_times.py``.
+"""Emulate DDP's steps with each all-reduce, ported, on two clusters with slow links.
 
-Emulated time does not depend on the host, which need not be idle.
+The model stands in for 2M parameters with steps of 8 ms, which is GPT-2's ratio. Emulated time
+does not depend on the host, which need not be idle.
 """
 
 import tempfile
+from pathlib import Path
 
-from advised_times import CLUSTERS, ROOT, SCRIPT
 from common import SAVE, ResultsTable, arguments
 
 import offbeat
@@ -17,7 +18,11 @@ METHODS = [
     "allreduce(compressor=rotated2)",
     "async-allreduce(compressor=rotated2, overlap=true)",
 ]
-SLOW_CLUSTERS = "slow links", "own text"
+SCRIPT = Path(__file__).parents[1] / "examples/language_model.py"
+CLUSTERS = {  # each fleet, and the script's arguments for it
+    "slow links": ("4 8ms bandwidth=1Gbit/s", []),
+    "own text": ("8 8ms bandwidth=200Mbit/s latency_s=0.5ms", ["--own-text"]),
+}
 STEPS = 60
 
 
@@ -25,7 +30,7 @@ def time_methods(cluster: str) -> dict[str, float]:
     """Return the seconds of each method's run."""
     fleet, own = CLUSTERS[cluster]
     experiment = {
-        "script": " ".join([str(ROOT / SCRIPT), "--steps", str(STEPS), *own]),
+        "script": " ".join([str(SCRIPT), "--steps", str(STEPS), *own]),
         "fleet": f"{fleet} parameters=2M evaluations=free rates={{}} device=cuda",
     }
     with tempfile.TemporaryDirectory() as folder:
@@ -36,7 +41,7 @@ def time_methods(cluster: str) -> dict[str, float]:
 def main() -> None:
     args = arguments(__doc__, quick_help="only the first cluster", save=SAVE)
     table = ResultsTable("Cluster", "Method", "Milliseconds per step", "Times DDP's speed")
-    for cluster in SLOW_CLUSTERS[: 1 if args.quick else None]:
+    for cluster in list(CLUSTERS)[: 1 if args.quick else None]:
         times_s = time_methods(cluster)
         for method, seconds in times_s.items():
             step_ms, gain = 1000 * seconds / STEPS, times_s["ddp"] / seconds

@@ -1,8 +1,6 @@
 """The port of ``language_model_ddp.py``, in which fast workers can take more batches.
 
 torchrun --nproc-per-node 4 examples/language_model.py motef-pairs
-
-``benchmarks/advised_times.py`` gives it to ``offbeat advise --script``.
 """
 
 import argparse

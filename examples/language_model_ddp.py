@@ -3,7 +3,7 @@
 torchrun --nproc-per-node 4 examples/language_model_ddp.py
 
 The text comes with Python and PyTorch. Every step has 32 windows of 32 bytes, however many workers
-share them. ``benchmarks/same_samples.py`` runs this script unchanged, and ``language_model.py`` is
+share them. ``benchmarks/time_to_loss.py`` runs this script unchanged, and ``language_model.py`` is
 its port.
 """
 

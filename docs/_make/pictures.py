@@ -216,15 +216,16 @@ def draw_script_timelines(runs: Path) -> Panels:
 
 
 def draw_gains(panels: Panels) -> None:
-    """Draw the methods' gains over DDP on each cluster of ``same_samples.py``."""
-    for cluster, title in results.SAME_SAMPLES.items():
-        times = results.AdvisedTimes(cluster, "same_samples")
+    """Draw the gains of the hooks and the all-reduces, on each cluster of ``time_to_loss.py``."""
+    for cluster, title in results.CLUSTERS.items():
+        times = results.TimesToLoss(cluster)
+        rows = times.select_rows(results.BASELINE, "allreduce")
         steps = times.rows[results.BASELINE]["steps"]
-        longest = max(float(row["gain"]) for row in times.rows.values())
+        longest = max(float(row["gain"]) for row in rows.values())
         with panel(panels, 4.4, 2.2) as axes:
             labels = []
-            for position, (method, row) in enumerate(times.rows.items()):
-                gain, is_winner = float(row["gain"]), row is times.winner
+            for position, (method, row) in enumerate(rows.items()):
+                gain, is_winner = float(row["gain"]), row is times.find_soonest(rows)
                 is_ddp = row["algorithm"].startswith(results.BASELINE)
                 hook = "" if method == results.BASELINE else f", {method}"
                 labels.append(f"DDP{hook}" if is_ddp else f"offbeat, {method.split()[0]}")

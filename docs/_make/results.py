@@ -9,13 +9,8 @@ from pathlib import Path
 
 RESULTS = Path(__file__).resolve().parents[2] / "benchmarks" / "results"
 DDP = "DDP"
-BASELINE = "ddp"  # its name in advised_times.py
-CLUSTERS = {  # the clusters of advised_times.py, as the README describes them
-    "straggler": "4 workers, one 3 times slower",
-    "slow links": "4 workers on slow links",
-    "own text": "8 workers on very slow links, with different text",
-}
-SAME_SAMPLES = {  # likewise, those of same_samples.py
+BASELINE = "ddp"  # its name in time_to_loss.py
+CLUSTERS = {  # those of time_to_loss.py, as the README describes them
     "slow links": "4 workers at 1 Gbit/s",
     "straggler": "4 workers, one 3 times slower",
 }
@@ -44,15 +39,15 @@ def tabulate_saved(script: str) -> str:
     return f"`{command.removeprefix('# ')}`, on {hardware}:\n\n{format_table(headings, rows)}"
 
 
-class AdvisedTimes:
-    """One cluster's results of ``advised_times.py``, or of ``same_samples.py``.
+class TimesToLoss:
+    """One cluster's results of ``time_to_loss.py``.
 
     Attributes:
         rows: Each method's row, by its name.
     """
 
-    def __init__(self, cluster: str, script: str = "advised_times") -> None:
-        rows = read_csv(f"{script}.csv")
+    def __init__(self, cluster: str) -> None:
+        rows = read_csv("time_to_loss.csv")
         self.rows = {row["method"]: row for row in rows if row["cluster"] == cluster}
 
     def find_soonest(self, methods: Iterable[str]) -> Row:
@@ -64,15 +59,16 @@ class AdvisedTimes:
         """Return whether a method has run on all seeds, and ends as well as DDP."""
         return row["seeds"] == self.rows[BASELINE]["seeds"] and row["ends_well"] == "yes"
 
-    @property
-    def winner(self) -> Row:
-        """The advised method."""
-        return self.find_soonest(self.rows)
+    def select_rows(self, *beginnings: str) -> dict[str, Row]:
+        """Return the rows of the algorithms whose names begin with one of these texts."""
+        return {
+            name: row for name, row in self.rows.items() if row["algorithm"].startswith(beginnings)
+        }
 
     @property
-    def best_hook(self) -> Row:
-        """The soonest of PyTorch's hooks that ends as well as DDP."""
-        return self.find_soonest(method for method in self.rows if method.endswith("hook"))
+    def winner(self) -> Row:
+        """The soonest method."""
+        return self.find_soonest(self.rows)
 
 
 def format_excess_loss(row: Row) -> str:
@@ -80,12 +76,11 @@ def format_excess_loss(row: Row) -> str:
     return f"{float(row['loss']) / float(row['ddp_loss']) - 1:+z.1%}"
 
 
-def tabulate_gains(script: str = "advised_times") -> str:
+def tabulate_gains() -> str:
     """Return each method's gain over DDP and its loss, also after DDP's steps if it has more."""
 
-    def describe_method(times: AdvisedTimes, method: str) -> str:
-        if (row := times.rows.get(method)) is None:
-            return "not run"
+    def describe_method(times: TimesToLoss, method: str) -> str:
+        row = times.rows[method]
         if method == BASELINE:
             return f"1.0, {float(row['loss']):.3f}"
         gain = f"{float(row['gain']):.1f}"
@@ -96,24 +91,25 @@ def tabulate_gains(script: str = "advised_times") -> str:
             text += f" after {row['steps']} steps; {excess:+.1%} after {steps}"
         return f"({text})" if row["seeds"] == "1" else text
 
-    clusters = SAME_SAMPLES if script == "same_samples" else CLUSTERS
-    columns = [AdvisedTimes(cluster, script) for cluster in clusters]
+    columns = [TimesToLoss(cluster) for cluster in CLUSTERS]
     methods = dict.fromkeys(method for times in columns for method in times.rows)
     rows = [[one, *(describe_method(times, one) for times in columns)] for one in methods]
-    return format_table(["Times sooner, loss", *clusters], rows)
+    return format_table(["Times sooner, loss", *CLUSTERS], rows)
 
 
 def tabulate_winners() -> str:
-    """Return the README's table: each cluster's winner, against DDP and its best hook."""
+    """Return the README's table: the soonest of PyTorch's, of the all-reduces, and of the rest."""
     rows = []
     for cluster, description in CLUSTERS.items():
-        times = AdvisedTimes(cluster)
-        winner, hook = times.winner, times.best_hook
-        usage = f"`{winner['algorithm']}`" + (" with `balance`" if winner["balance"] else "")
-        gain = float(winner["gain"])
-        over_hook = f"{gain / float(hook['gain']):.1f}x ({hook['method'].removesuffix(' hook')})"
-        rows.append([description, usage, winner["steps"], f"**{gain:.1f}x**", over_hook])
-    headings = "Cluster", "Advice", "Steps", "Sooner than DDP", "Sooner than its best hook"
+        times = TimesToLoss(cluster)
+        groups = [times.select_rows(name) for name in (BASELINE, "allreduce")]
+        groups.append(times.rows.keys() - groups[0].keys() - groups[1].keys())
+        cells = [
+            f"`{row['algorithm']}`: {float(row['gain']):.1f}x, {row['steps']} steps"
+            for row in map(times.find_soonest, groups)
+        ]
+        rows.append([description, *cells])
+    headings = "Cluster", "PyTorch's best", "offbeat's best all-reduce", "Its best other method"
     return format_table(headings, rows)
 
 
