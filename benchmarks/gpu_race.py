@@ -35,6 +35,7 @@ FIELD = [
     "allreduce, balance",
     "allreduce, int4",
     "allreduce, int4, balance",
+    "allreduce, rotated2",
     "async-allreduce",
     "async-allreduce, balance",
     "async-allreduce, int4",
