@@ -1,6 +1,7 @@
 """The base class of transport routes, which is a direct ZeroMQ connection."""
 
 import shutil
+import threading
 from functools import cached_property
 
 from offbeat.core import system
@@ -10,6 +11,8 @@ from offbeat.runtime.run.lock import RunLock
 
 DIRECT_SCHEMES = ("tcp", "ipc", "inproc")
 STREAMS = "?streams="
+
+_making_folder = threading.Lock()
 
 
 class TransportRoute:
@@ -85,13 +88,18 @@ class TransportRoute:
 class LocalRoute(TransportRoute):
     """A route end that ZeroMQ reaches through an ``ipc`` socket in a private folder."""
 
+    _made_folder: str | None = None
+
     @cached_property
     def endpoint(self) -> str:
         return f"ipc://{self._folder}/way"
 
-    @cached_property
+    @property
     def _folder(self) -> str:
-        return system.make_socket_folder()
+        with _making_folder:  # the route's thread and its caller may both be the first to ask
+            if self._made_folder is None:
+                self._made_folder = system.make_socket_folder()
+            return self._made_folder
 
     def _clear(self) -> None:
         shutil.rmtree(self._folder, ignore_errors=True)

@@ -18,6 +18,7 @@ from loops import together, working
 from peering import Ring, made, table
 
 import offbeat
+from offbeat.core import system
 from offbeat.core.errors import ConfigError, Fenced
 from offbeat.runtime.engines.zmq.peer import PeerProcess
 from offbeat.runtime.network.peer_sockets import PeerAddress
@@ -311,6 +312,16 @@ def test_peers_over_a_folder_match_the_virtual_run(tmp_path):
             peer.close()
     x = np.mean([ring.state(i)["x"] for i in range(2)], axis=0)
     np.testing.assert_allclose(x, offbeat.run(**of).x, rtol=0, atol=1e-12)
+
+
+def test_a_senders_thread_and_its_caller_get_the_same_endpoint(tmp_path, monkeypatch):
+    """The thread binds it as soon as it has read a lease, while the caller connects to it."""
+    make_folder = system.make_socket_folder
+    monkeypatch.setattr(system, "make_socket_folder", lambda: time.sleep(0.1) or make_folder())
+    with closing(Sender(str(tmp_path))) as end:
+        first, second = together(lambda: end.endpoint, lambda: end.endpoint)
+    assert first == second
+    assert first.startswith("ipc://")
 
 
 def test_the_thread_can_see_the_close_before_it_is_woken(tmp_path, monkeypatch):
