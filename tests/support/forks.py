@@ -168,7 +168,7 @@ def make_torchrun_fork_ranks():
             os.close(read_end)
 
     context._start = start_ranks
-    # Its look for GPUs initialises CUDA in a CUDA build, after which each rank would start anew.
+    # Checking for GPUs would initialise CUDA, and each rank would then need a new interpreter.
     without_gpus = patch("torch.accelerator.is_available", lambda: False)
     config = sys.modules["torch.distributed.launcher.api"].LaunchConfig
     config.__post_init__ = without_gpus(config.__post_init__)
