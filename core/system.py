@@ -10,7 +10,7 @@ import inspect
 import io
 import math
 import mmap
-import multiprocessing
+import multiprocessing.util
 import os
 import platform
 import re
@@ -385,6 +385,16 @@ def skip_inherited_destructors() -> None:
     if on_exit and at_exit:  # the handlers run in reverse order
         on_exit(_find_c_function("_exit"), None)
         at_exit(_find_c_function("fflush"), None, None)
+
+
+def call_at_exit_of_child(handler: Callable[[], object]) -> None:
+    """In a child of ``multiprocessing``, call a handler at exit, after those of ``atexit``.
+
+    A forked child drops the exit handlers of its parent's imports, and with them the one that runs
+    every ``weakref.finalize``. A spawned child keeps them, so a second call must be harmless.
+    """
+    if multiprocessing.parent_process() is not None:
+        multiprocessing.util.Finalize(None, handler, exitpriority=0)
 
 
 class _LeakReportMuter:

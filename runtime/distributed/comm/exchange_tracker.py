@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 import torch.distributed as dist
 
 from offbeat.core.errors import ComputeError
+from offbeat.core.system import call_at_exit_of_child
 from offbeat.runtime.distributed.comm.groups import (
     MAX_PAUSE_S,
     choose_watched,
@@ -109,6 +110,7 @@ class ExchangeTracker:
             self._counters[-1]: str(transport.ranks[transport.index] + 1),
         }
         self.announce_end = weakref.finalize(self, _publish_end, store, end, os.getpid())
+        call_at_exit_of_child(self.announce_end)
         if dist.get_rank() == 0 and os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != "True":
             server = get_group_store(transport.group)
             atexit.register(_keep_store_open, server, store, self._keys, self.announce_end)

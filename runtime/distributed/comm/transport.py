@@ -30,7 +30,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from offbeat.core import clock
+from offbeat.core import clock, system
 from offbeat.core.array_types import Array
 from offbeat.core.errors import ComputeError, is_raised_by_script
 from offbeat.core.tensors import is_tensor, to_device, to_numpy, use_device
@@ -230,6 +230,7 @@ class Transport:
         for owner in [owner for owner in _unfinished if owner() is None]:
             _drain(_unfinished.pop(owner))
         self._posted = _unfinished[weakref.ref(self)] = []
+        system.call_at_exit_of_child(_drain_at_exit)
 
     def post(
         self,

@@ -14,7 +14,7 @@ import torch.distributed as dist
 
 from offbeat.core.array_types import Array
 from offbeat.core.errors import ComputeError, ConfigError, Diverged
-from offbeat.core.system import retain_memory_of_threads
+from offbeat.core.system import call_at_exit_of_child, retain_memory_of_threads
 from offbeat.core.tensors import dtype_of, is_tensor
 from offbeat.runtime.distributed.checks.digests import DigestCheck
 from offbeat.runtime.distributed.comm import groups
@@ -145,6 +145,7 @@ class StoreRounds:
         retain_memory_of_threads()  # every round frees and allocates large buffers
         thread.start()
         self._stop = weakref.finalize(self, _stop_thread, thread, self.mailbox, self.script, store)
+        call_at_exit_of_child(self._stop)
 
     def _connect_island(self) -> Transport | None:
         """Return the thread's own connections to the ranks that have the same updates, if any."""

@@ -3,6 +3,7 @@
 import os
 import subprocess
 import sys
+import textwrap
 
 import pytest
 from ports import free_port
@@ -53,6 +54,21 @@ optimizer = train()
 if ending in ("destroy", "global"):
     dist.destroy_process_group()
 """
+# As in a notebook, the ranks are forks of a process that has already imported everything.
+FORKING_SCRIPT = f"""
+import os, torch, torch._dynamo
+import offbeat.runtime.distributed.torchrun.backend
+from offbeat.runtime.distributed.comm import exchange_tracker
+
+exchange_tracker.KEEP_STORE_S = {10 * LIMIT_S}  # so rank 0 ends only once it sees the others end
+
+def run_rank(index):
+    global optimizer
+    os.environ["RANK"] = str(index)
+{textwrap.indent(SCRIPT, "    ")}
+
+torch.multiprocessing.start_processes(run_rank, nprocs={RANKS}, start_method="fork")
+"""
 OVERLAPPED = "dsgd(order=combine-then-adapt)"
 
 
@@ -68,7 +84,8 @@ def launch(folder, launcher, *arguments, text=SCRIPT):
     else:
         command = []
         shared = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": port, "WORLD_SIZE": str(RANKS)}
-        variables = [shared | {"RANK": str(rank)} for rank in range(RANKS)]
+        started = 1 if launcher == "fork" else RANKS
+        variables = [shared | {"RANK": str(rank)} for rank in range(started)]
     processes = [
         subprocess.Popen(
             [sys.executable, *command, script, *arguments],
@@ -108,6 +125,14 @@ def test_ranks_end_cleanly_with_messages_in_flight(launcher, method, topology, e
 @pytest.mark.parametrize("method", ["async-diloco", "async-allreduce"])
 def test_ranks_that_end_without_close_serve_a_straggler_first(method, launcher, ending, tmp_path):
     assert_clean_end(*launch(tmp_path, launcher, method, "", ending))
+
+
+@pytest.mark.parametrize(
+    ("method", "topology", "ending"),
+    [(OVERLAPPED, "ring", "global"), ("allreduce", "", "global"), ("async-diloco", "", "return")],
+)
+def test_forked_ranks_end_as_others_do(method, topology, ending, tmp_path):
+    assert_clean_end(*launch(tmp_path, "fork", method, topology, ending, text=FORKING_SCRIPT))
 
 
 @pytest.mark.parametrize("method", ["async-diloco", "async-allreduce"])
