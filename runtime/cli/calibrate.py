@@ -201,8 +201,17 @@ def _calibrate_script(request: HostsRequest, seconds: float, out: Path, overwrit
         console.print(note, style="yellow", markup=False, highlight=False)
     option = "--ddp" if request.is_unchanged else "--script"
     command = ["offbeat", "advise", option, module or _name_path(script), _name_path(out)]
+    print_plain(f"fleet: {out}")
+    if request.is_unchanged:  # the timed steps are too few to show what the script prints later
+        command += ["--metric", "val loss"]
+        print_plain(
+            'To find the best method for it, run this. Replace "val loss" with the text that '
+            "your script prints before its result."
+        )
+    else:
+        print_plain("To find the best method for it, run:")
     command += ["--", *words] if words else []
-    print_plain(f"fleet: {out}\nTo find the best method for it, run:\n{shlex.join(command)}")
+    print_plain(shlex.join(command))
 
 
 def _name_path(path: Path) -> str:

@@ -234,7 +234,8 @@ def test_it_times_an_unchanged_script_without_evaluations_and_waits(hosts, calib
     assert "gpu2: long pauses" not in run.output
     assert not (run.project / "notes" / "exited").exists()
     words = shlex.split(run.output.splitlines()[-1])
-    assert words == ["offbeat", "advise", "--ddp", "train.py", "fleet.toml", "--", *run.words]
+    advise = ["offbeat", "advise", "--ddp", "train.py", "fleet.toml", "--metric", "val loss"]
+    assert words == [*advise, "--", *run.words]
 
 
 @pytest.mark.wide
