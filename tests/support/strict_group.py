@@ -31,6 +31,7 @@ from simulated_device import get_device, simulate
 from torch.distributed import distributed_c10d
 from torch.overrides import _get_current_function_mode_stack
 
+from offbeat.runtime.distributed.comm import transport
 from offbeat.runtime.distributed.comm.groups import get_group_store
 from offbeat.runtime.distributed.steppers.gradients import GradientAverager
 
@@ -95,6 +96,7 @@ def simulate_cuda():
         simulate("cuda") as device,
         patch.multiple(GradientAverager, **hooks),
         patch.multiple(torch.cuda, **functions),
+        patch.object(transport, "_wire_devices", set()),  # or the exit would wait for a real GPU
         patch.object(HostClock, "current", HostClock(device)) as clock,
         patch.object(time, "monotonic", partial(clock.read, monotonic)),
         patch.object(time, "perf_counter", partial(clock.read, perf_counter)),
