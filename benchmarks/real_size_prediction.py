@@ -27,12 +27,13 @@ Record = dict[str, Any]
 
 
 def group_runs(paths: list[Path]) -> list[list[Record]]:
-    """Return the repeated runs of each all-reduce in each case, and those of the other methods."""
+    """Return the repeated runs of each all-reduce in each case."""
     groups: dict[tuple[object, ...], list[Record]] = {}
     for path in paths:
         for record in map(json.loads, path.read_text().splitlines()):
             has_sgd = record.get("optimizer", "SGD") == "SGD"
-            if has_sgd and not (record["hook"] or record.get("site_share")):
+            is_all_reduce = "allreduce" in (record["method"] or "")
+            if has_sgd and is_all_reduce and not record.get("site_share"):
                 key = tuple(
                     record[name] for name in ("case", "contender", "parameters", "compute_s")
                 )
@@ -71,7 +72,7 @@ def main() -> None:
         raise SystemExit(f"{missing[0]} does not exist. Write it with real_size.py.")
     groups = group_runs(args.results)
     if not groups:
-        raise SystemExit("The results have no run of offbeat's methods.")
+        raise SystemExit("The results have no run of offbeat's all-reduces.")
     print(where())
     rates = args.rates or measure_rates(groups[0][0]["ranks"])
     print("Bytes per second:", json.dumps({key: float(f"{one:.3g}") for key, one in rates.items()}))
@@ -82,8 +83,7 @@ def main() -> None:
         ddp_s, step_s = predict_steps(first, rates)
         real_s, speed = (median(one[key] for one in records) for key in ("step_s", "speed"))
         error = ddp_s / step_s / speed - 1
-        if "allreduce" in first["method"]:  # the others are only shown
-            errors[f"{first['case']}: {first['contender']}"] = error
+        errors[f"{first['case']}: {first['contender']}"] = error
         pairs = f"{step_s:.2f}, {real_s:.2f}", f"{ddp_s / step_s:.2f}, {speed:.2f}"
         rows.append([first["case"], first["contender"], *pairs, f"{error:+.0%}"])
     headings = "Seconds: predicted, real", "Speed: predicted, real", "Error"
