@@ -7,7 +7,8 @@ the simulated one of the tests, with gloo standing in for NCCL. It cannot see wh
 DDP does. "CPU" is the resident memory of a rank whose model is on the host, and "s per round" is
 that rank's CPU time for four steps of SGD and their communication.
 
-With `--torchft` it also runs that package, which listens on all interfaces. To keep it private:
+With `--torchft` it also runs that package, which on Python 3.14 must be built from its source. It
+listens on all interfaces. To keep it private:
 
     unshare -rn sh -c 'ip link set lo up && python benchmarks/loop_memory.py --torchft'
 """
@@ -53,6 +54,7 @@ ROWS = [
     ("torchft", {"fragments": 4}),
     ("allreduce", {}),
     ("allreduce(compressor=int8)", {}),
+    ("allreduce(compressor=rotated2)", {}),
     ("async-allreduce", {}),
     ("async-allreduce", {"offload": True}),
     ("async-allreduce(compressor=int8)", {}),
@@ -142,7 +144,7 @@ def make_torchft_diloco(manager, model, inner, fragments=1):
 
 def wrap(model, inner, method, options):
     steps = STEPS if re.search("loco|local|nesterov", method) else 1
-    graph = None if re.search("allreduce|diloco|shuffled|nesterov", method) else "ring"
+    graph = None if re.search("allreduce|diloco|asgrad|nesterov", method) else "ring"
     group = dist.group.WORLD if options.get("offload") is False else None
     options = {"topology": graph, **options}
     return DistributedOptimizer(model, inner, method, local_steps=steps, group=group, **options)
