@@ -21,7 +21,7 @@ that uses the same model and batch size.
 # Results; docs/reproduced-claims.md has the verdicts.
 #
 # Later methods on the very uneven profile, with default options and one seed (`--parts later
-# --seeds 1`), at three outer learning rates:
+# --seeds 1`), at three outer learning rates, on the help texts of Python 3.11:
 #
 # | Method | 0.7 | 0.3 | 0.1 | Simulated seconds |
 # |---|---|---|---|---|
