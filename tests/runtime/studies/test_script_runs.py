@@ -217,13 +217,13 @@ def test_advise_ranks_the_methods_and_leaves_its_study():
     ):
         assert text in output
     assert not Path("history.json").exists()
-    assert len(list(Path("runs").glob("*/runs/*/files/history.json"))) == 11
+    assert len(list(Path("runs").glob("*/runs/*/files/history.json"))) == 10
     data = collect_data([Path("runs/train-advice")])
     colours = {setting["short"]: setting["colour"] for setting in data["settings"]}
     assert {timeline["name"]: timeline["colour"] for timeline in data["timelines"]} == colours
-    assert len({str(setting["line"]) for setting in data["settings"]}) == 11
+    assert len({str(setting["line"]) for setting in data["settings"]}) == 10
     assert [graph["colour"] for graph in data["graphs"]] == [colours["MoTEF"]]
-    assert "11 of 11 runs were reused" in run_command("study", "runs/train-advice/methods.toml")[1]
+    assert "10 of 10 runs were reused" in run_command("study", "runs/train-advice/methods.toml")[1]
 
 
 @pytest.mark.wide
