@@ -330,8 +330,11 @@ def describe_memory(algorithm: str, fleet: Fleet) -> list[str]:
     method, neighbours = make_part(ALGORITHMS, algorithm), 0
     if graph := get_own_topology(method):
         neighbours = count_neighbours(make_part(TOPOLOGIES, graph, n=fleet.workers))
+    memory = estimate_loop_memory(
+        method, neighbours=neighbours, is_fixed=False, adaptive_workers=fleet.workers
+    )
     cells = []
-    for models in estimate_loop_memory(method, neighbours=neighbours, is_fixed=False):
+    for models in memory:
         size = 4 * models * (fleet.parameters or 0)
         cells.append(f"{models:g} ({format_gigabytes(size)} GB)" if size else f"{models:g}")
     return cells

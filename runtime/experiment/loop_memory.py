@@ -33,6 +33,8 @@ TRACKING_VECTORS = 3  # X, M and V
 LINK_COPIES = 4  # of X and V, in both directions
 SLICES = 0.75  # temporaries and messages, which are a smaller share of a model beyond 16M entries
 ASGRAD_VECTORS = 3  # a gradient, the model from which a job starts, and the server's meanwhile
+ENTRY_SCALES = 0.25  # a byte for each entry, for the encoder and for each sender's decoder
+SCALE_UPDATE = 1.5  # the temporaries with which those scales advance
 OUTER_VECTORS = 3  # the server's model, its momentum, and its sum of updates
 DRIFT_GPU_VECTORS = 2  # the correction, and the sum of a job's gradients
 DRIFT_HOST_VECTORS = 3  # the two control variates, and the change that is on its way
@@ -52,14 +54,16 @@ def estimate_loop_memory(
     fragments: int = 1,
     neighbours: int = 2,
     is_fixed: bool = True,
+    adaptive_workers: int = 0,
 ) -> LoopMemory:
     """Return what a rank needs for ``method``, if its model is on a GPU and the group is NCCL.
 
     ``offload`` and ``fragments`` are those of ``DistributedOptimizer``. A gossip node has so many
     ``neighbours`` in all rounds together, on a graph that ``is_fixed`` or changes.
+    ``adaptive_workers`` is the number of workers if their optimiser is like Adam, and otherwise 0.
     """
     if not isinstance(method, Gossip):
-        return _estimate_replicated_server(method)
+        return _estimate_replicated_server(method, adaptive_workers)
     if (method._may_sum_copies or method._exchanges_in_pairs) and not method.exact:
         return LoopMemory(_count_tracking_models(method, neighbours, is_fixed), 0)
     errors = ROTATION_SIZES if is_rotated(method.compressor) else QUANTISATION_ERRORS
@@ -102,11 +106,14 @@ def _count_tracking_models(method: Gossip, neighbours: int, is_fixed: bool) -> f
     return vectors + (SLICES if name in ("int4", "int1", "rotated1") else COMPRESSION_MODELS)
 
 
-def _estimate_replicated_server(method: "Algorithm") -> LoopMemory:
+def _estimate_replicated_server(method: "Algorithm", adaptive_workers: int) -> LoopMemory:
     """Return what AsGrad or delayed Nesterov needs, with a copy of the server on every rank."""
     is_exact = getattr(method, "update_compressor", None) in (None, "identity")
     if has_gradient_jobs(method):
-        return LoopMemory(ASGRAD_VECTORS + (0 if is_exact else 1 + SLICES), QUEUED_MEANS)
+        gpu = ASGRAD_VECTORS + (0 if is_exact else 1 + SLICES)
+        if adaptive_workers and not is_exact:
+            gpu += ENTRY_SCALES * (1 + adaptive_workers) + SCALE_UPDATE
+        return LoopMemory(gpu, QUEUED_MEANS)
     messages = ROUND_VECTORS + (0 if is_exact else 2 * QUANTISATION_ERRORS + ENCODED)
     if corrects_drift(method):
         return LoopMemory(DRIFT_GPU_VECTORS, OUTER_VECTORS + DRIFT_HOST_VECTORS + 2 * messages)

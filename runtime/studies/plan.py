@@ -361,7 +361,9 @@ def describe_memory(
         line = f"memory of {algorithm}: server {server} GB, worker with Adam {worker} GB"
         if not has_replicated_server(method):
             return line
-    added = estimate_loop_memory(method, neighbours=neighbours, is_fixed=is_fixed)
+    added = estimate_loop_memory(
+        method, neighbours=neighbours, is_fixed=is_fixed, adaptive_workers=workers
+    )
     gpu, host = (
         format_gigabytes(round(4 * parameters * models))
         for models in (LOOP_MODELS + ADAM_STATES + added.gpu, added.host)

@@ -28,6 +28,7 @@ from offbeat import DistributedOptimizer
 from offbeat.algorithms.compression import entry_scales
 
 SMALL_BYTES = 1000
+UNCORRECTED_NESTEROV = "delayed-nesterov-auto(compressor=int4, correct_drift=false)"
 # Each method's options, and the steps after which its work repeats.
 METHODS = {
     "DDP": ({}, 2),
@@ -35,6 +36,7 @@ METHODS = {
     "allreduce(compressor=rotated2)": ({}, entry_scales.UPDATE_PERIOD),
     "asgrad(compressor=int4)": ({}, 4),
     "delayed-nesterov-auto(compressor=int4)": ({"local_steps": 8}, 8),
+    UNCORRECTED_NESTEROV: ({"local_steps": 8}, 8),
     "motef-pairs": ({}, 4),
     "motef-auto": ({"topology": "ring"}, 4),
     "async-diloco": ({"local_steps": 8}, 8),

@@ -2,9 +2,11 @@
 
 import pytest
 import torch
-from step_counts import OperationCounter, count_step
+from step_counts import UNCORRECTED_NESTEROV, OperationCounter, count_step
 
+from offbeat.algorithms.base import ALGORITHMS
 from offbeat.runtime.calibration.rates import make_pair_exchange
+from offbeat.runtime.experiment.loop_memory import estimate_loop_memory
 from offbeat.runtime.studies.cell import CellJob
 from offbeat.runtime.studies.script_cell import write_fleet_text
 from offbeat.workers.fleet.fleet import Fleet
@@ -29,8 +31,9 @@ def wide(*values):
         wide("motef-auto", (1600, 7, 27, 4, 170, 9.9)),
         wide("allreduce(compressor=int4)", (5000, 0, 0, 0, 100, 3.5)),
         wide("allreduce(compressor=rotated2)", (1500, 0, 0, 0, 120, 3.5)),
-        wide("asgrad(compressor=int4)", (2400, 10, 13, 0, 95, 4.2)),  # its timing varies
-        wide("delayed-nesterov-auto(compressor=int4)", (170, 2.5, 2.5, 0, 4.5, 0.5)),
+        wide("asgrad(compressor=int4)", (5400, 10, 13, 0, 200, 7.5)),  # its timing varies
+        wide("delayed-nesterov-auto(compressor=int4)", (470, 2.5, 2.5, 0, 10.5, 2.5)),
+        wide(UNCORRECTED_NESTEROV, (170, 2.5, 2.5, 0, 4.5, 0.5)),
         wide("async-diloco", (160, 2.5, 3.5, 0, 4.5, 0.5)),
     ],
 )
@@ -43,6 +46,19 @@ def test_the_counts_of_a_step_do_not_grow(method, limits, pool):
         key: counts[key] for key, most in zip(KEYS, limits, strict=True) if counts[key] > most
     }
     assert not excess
+
+
+@pytest.mark.parametrize(
+    ("method", "workers", "models"),
+    [
+        ("asgrad(compressor=int4)", 4, 7.5),  # the limit above
+        ("asgrad(compressor=int4)", 64, 22.5),
+        ("asgrad(compressor=int4)", 0, 4.75),
+        ("asgrad", 64, 3),
+    ],
+)
+def test_the_estimate_has_a_byte_per_entry_for_each_sender_to_adam(method, workers, models):
+    assert estimate_loop_memory(ALGORITHMS.parse(method), adaptive_workers=workers).gpu == models
 
 
 def test_ddp_copies_each_gradient_to_its_bucket_and_back(pool):
