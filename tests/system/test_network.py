@@ -451,6 +451,7 @@ import itertools, sys, time
 from offbeat.runtime.cli import commands as cli
 really, hours = time.time, itertools.cycle([0, 3600, -3600, 86400, -86400])
 time.time = lambda: really() + next(hours)
+time.time_ns = lambda: int(1e9 * time.time())  # which logging reads
 cli.main()
 """
 
