@@ -48,6 +48,9 @@ for name in ("offbeat.testing", "offbeat.core"):
 # inherit that, but they do not inherit a handler.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
+# The same holds for SIGHUP under nohup, which the suite itself still outlives.
+if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
+    signal.signal(signal.SIGHUP, lambda number, frame: None)
 
 # How long an example takes depends on the machine's load, so it is not checked.
 settings.register_profile("suite", deadline=None, suppress_health_check=[HealthCheck.too_slow])
