@@ -22,6 +22,7 @@ from offbeat.runtime.experiment.evaluation import evaluates_subsets
 from offbeat.runtime.experiment.fields import ExperimentFields
 from offbeat.runtime.experiment.settings import BOUNDS, EARLY_STOPPING
 from offbeat.runtime.experiment.training import (
+    WITHOUT_CORRECTION,
     can_divide_steps,
     corrects_drift,
     is_gradient_or_clip,
@@ -249,9 +250,10 @@ def find_method_errors(experiment: ExperimentFields, method: Algorithm) -> Messa
             f"{len(links.regions)} regions; name as many, as in links = direct(regions=...)"
         )
     if method.own_data and experiment.fleet.on_outage == "reassign":
+        further_fix = f". {WITHOUT_CORRECTION}" if corrects_drift(method) else ""
         yield (
             f"{name}: each job belongs to one worker and cannot be reassigned; "
-            'use on_outage = "pause" or "lose"'
+            f'use on_outage = "pause" or "lose"{further_fix}'
         )
 
 

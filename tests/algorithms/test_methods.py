@@ -91,7 +91,12 @@ def test_survives_outages(name, on_outage, tmp_path):
     if make(name).own_data and on_outage == "reassign":
         Conforming(name).test_survives_reassignments(tmp_path)
         return
-    result = Conforming(name).survives(on_outage, tmp_path)
+    conforming = Conforming(name)
+    if name == "delayed-nesterov-auto" and on_outage == "reassign":  # it corrects for these data
+        with pytest.raises(offbeat.ConfigError, match=r"be reassigned.*correct_drift=false"):
+            conforming.survives(on_outage, tmp_path)
+        conforming.method = make(name, correct_drift=False)
+    result = conforming.survives(on_outage, tmp_path)
     if name in ONE_IN_ONE_OUT:
         assert result.final["outstanding"] == N
     lost = sum(result.facts[key] for key in ("lost", "reassigned"))
