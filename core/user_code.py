@@ -45,6 +45,7 @@ class CodeFolder:
     _lock = threading.RLock()
 
     def __init__(self, path: str) -> None:
+        list_installed_folders()  # its first call imports a module, which a scope would look up
         self.path = path
         self.modules: dict[str, ModuleType] = {}
         self._roots = [path]  # and the subfolders that its code has put on sys.path
