@@ -74,7 +74,8 @@ def test_run_from_options_writes_a_complete_experiment(offbeat_, tmp_path):
 def test_a_comparison_from_a_file_resumes_and_replays(offbeat_, tmp_path):
     (tmp_path / "a.toml").write_text(FILE)
     code, out, _ = offbeat_("run", "a.toml", "--set", "fleet.workers=5", "--out", "out")
-    assert code == 0
+    assert code == 7  # pure favours the fast workers' data, and ends far above its start
+    assert "pure (diverging)" in out
     labels = ["pure", "shuffled lr=0.05", "shuffled lr=0.2"]
     assert all(label in out for label in labels)
     assert sorted(p.name for p in (tmp_path / "out").iterdir() if p.is_dir()) == labels
@@ -82,13 +83,14 @@ def test_a_comparison_from_a_file_resumes_and_replays(offbeat_, tmp_path):
     direct = offbeat.run("quadratic(4)", "shuffled(lr=0.2)", "5 1..4", stop={"steps": 60}, seed=3)
     np.testing.assert_array_equal(first, direct.x)
     assert offbeat_("replay", "out")[0] == 0
-    code, out, _ = offbeat_("resume", "out", "--set", "stop.steps=90")
+    code, out, _ = offbeat_("resume", "out", "--set", "stop.steps=90", "--no-fail-on-divergence")
     assert code == 0
     assert out.count(" 90 ") >= 3
     code, _, err = offbeat_("run", "a.toml", "--out", "out")
     assert code == 2
     assert "not empty" in err
-    assert offbeat_("run", "a.toml", "--out", "out", "--overwrite")[0] == 0
+    again = "run", "a.toml", "--out", "out", "--overwrite", "--no-fail-on-divergence"
+    assert offbeat_(*again)[0] == 0
 
 
 def test_overwrite_removes_only_runs(offbeat_, tmp_path):

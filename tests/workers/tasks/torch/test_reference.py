@@ -54,7 +54,8 @@ FAMILIES = {
         ),
     ),
     "delayed-nesterov": (
-        {"algorithm": "delayed-nesterov", "work": LOCAL, "optimizer": ADAMW, "buffers": "local"},
+        {"algorithm": "delayed-nesterov(lr=0.7)", "work": LOCAL, "optimizer": ADAMW}
+        | {"buffers": "local"},
         lambda workers, result: plain_torch.delayed_nesterov(workers, result.trace, 3),
     ),
 }
