@@ -1,11 +1,12 @@
 """Under ``offbeat launch``, a resumed trainer has the rates of that trainer without offbeat."""
 
 import json
+import sys
 from importlib.util import find_spec
 
 import pytest
 from forked_launches import launch_functions
-from forks import TRAINERS
+from forks import TRAINERS, run_forked
 
 pytestmark = [
     pytest.mark.wide,
@@ -31,7 +32,11 @@ def test_a_second_launch_follows_its_arguments(tmp_path, trainer, case):
     def launch(options, code=0):
         (tmp_path / "a.jsonl").write_text("")
         function = f"scheduled_trainers.run_{trainer}"
-        assert launch_functions(tmp_path, function, options, preload=TRAINERS) == [code]
+        if "method" in options:
+            assert launch_functions(tmp_path, function, options, preload=TRAINERS) == [code]
+        else:  # the reference is a plain process, since launch refuses a script that is not ported
+            program = f"import scheduled_trainers; {function}('a', **{options!r})"
+            run_forked([sys.executable, "-c", program], TRAINERS, cwd=tmp_path, check=True)
         return list(map(json.loads, (tmp_path / "a.jsonl").read_text().splitlines()))
 
     options, changes, first_step = CASES[case]
