@@ -68,8 +68,9 @@ SERVERS = {
     "rennala(batch=1)": lambda: lambda worker, delay: None if delay else 1.0,
     "rescaled": make_rescaling,
 }
-UNSCALED = ["shuffled", "pure", "pure(wait=2)", "random", "shuffle-once", "minibatch", "sgd"]
-UNSCALED += ["random-reshuffling", "shuffle-once-sgd"]
+# Beside a torch optimiser, AsGrad's methods have the paper's form only with a rate.
+UNSCALED = ["shuffled(lr=1)", "pure(lr=1)", "pure(lr=1, wait=2)", "random(lr=1)"]
+UNSCALED += ["shuffle-once(lr=1)", "minibatch", "sgd", "random-reshuffling", "shuffle-once-sgd"]
 
 
 @pytest.mark.each(13)
@@ -100,7 +101,8 @@ WITH_SGD += [("shuffled", OUTAGES), ("pure", {"work": "compressed(topk(0.3), fee
 def test_plain_sgd_gives_the_methods_own_steps(method, options, scheduler):
     options = {"fleet": FLEET, "scheduler": scheduler, "stop": {"steps": 25}} | options
     task = "logistic(digits, batch=8)"
-    found = run(task, method, optimizer="SGD(lr=0.03)", **options)
+    papers_form = f"{method}(lr=1)" if method in ("shuffled", "pure") else method
+    found = run(task, papers_form, optimizer="SGD(lr=0.03)", **options)
     np.testing.assert_allclose(found.x, run(task, f"{method}(lr=0.03)", **options).x, atol=1e-7)
 
 
