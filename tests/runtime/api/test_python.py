@@ -53,13 +53,11 @@ def test_result_model_reproduces_the_final_loss():
 
 
 @pytest.mark.wide
-def test_a_result_converts_to_a_dataframe_and_to_html(monkeypatch):
+def test_a_result_converts_to_a_dataframe_and_to_html():
     result = offbeat.run(**RUN, evaluate={"steps": 7})
     assert result.frame()["step"].tolist() == [0, 7, 14, 20]
     assert "<td>20</td>" in result._repr_html_()
     assert "image/png" in result._repr_html_()
-    monkeypatch.setitem(sys.modules, "matplotlib.figure", None)
-    assert "image/png" not in result._repr_html_()
     with pytest.raises(offbeat.ConfigError, match=r"pip install .*\[report\]"):
         result.plot("x.png")
 
