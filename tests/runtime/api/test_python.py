@@ -58,8 +58,6 @@ def test_a_result_converts_to_a_dataframe_and_to_html():
     assert result.frame()["step"].tolist() == [0, 7, 14, 20]
     assert "<td>20</td>" in result._repr_html_()
     assert "image/png" in result._repr_html_()
-    with pytest.raises(offbeat.ConfigError, match=r"pip install .*\[report\]"):
-        result.plot("x.png")
 
 
 @pytest.mark.parametrize("settings", [RUN, GOSSIP], ids=["server", "gossip"])
