@@ -153,14 +153,20 @@ def experiment(tmp_path):
         run.process.wait()
 
 
+def read_command(process):
+    with suppress(psutil.NoSuchProcess):  # a zombie, or it has just ended
+        return process.cmdline()
+    return []
+
+
 def find_process(role, script, run):
     """The starter is a fleet's fork server, or a host's keep.sh."""
     supervisor, command = script.parent(), psutil.Process(run.process.pid)
     if role == "guard":
         words = ["offbeat-guard", str(supervisor.pid)]
-        return next(one for one in psutil.process_iter() if one.cmdline()[3:5] == words)
+        return next(one for one in psutil.process_iter() if read_command(one)[3:5] == words)
     if role == "reader":
-        return next(one for one in command.children() if "follow" in one.cmdline())
+        return next(one for one in command.children() if "follow" in read_command(one))
     known = {"script": script, "supervisor": supervisor, "starter": supervisor.parent()}
     return known.get(role, command)
 
