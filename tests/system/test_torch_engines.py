@@ -186,13 +186,13 @@ def make_augmented_task(**options):
 @pytest.mark.wide
 @pytest.mark.parametrize("case", ["gossip, local", "server, averaged"])
 @pytest.mark.parametrize("engine", ENGINES, indirect=True)
-def test_loader_processes_change_no_result_on_real_engines(engine, case, tmp_path, capfd):
+def test_loader_processes_change_no_result_on_real_engines(engine, case, tmp_path, capfd, caplog):
     settings = CASES[case] | {"fleet": 3, "stop": {"steps": 6}}
     task = make_augmented_task(num_workers=2)
     offbeat.run(task, **settings | {"stop": {"steps": 3}}, engine=engine, folder=tmp_path)
     resumed = offbeat.resume(tmp_path, task=task, overrides=["stop.steps=6"])
     assert_same_model(resumed, offbeat.run(make_augmented_task(), **settings), 1e-12)
-    assert "has no effect" not in capfd.readouterr().err
+    assert "has no effect" not in capfd.readouterr().err + caplog.text
 
 
 @pytest.mark.cover
