@@ -91,7 +91,8 @@ class LoaderProcesses:
     def _load(self, request: object) -> list[LoadedBatch]:
         connection = self._idle.get()
         try:
-            connection.send(request)
+            # The traceback of a failed send() holds a view of a BytesIO, which then cannot close.
+            connection.send_bytes(pickle.dumps(request))
             reply: list[LoadedBatch] | str = pickle.loads(connection.recv_bytes())
         except EOFError, OSError:
             raise LoaderError("it has ended, perhaps for lack of memory") from None

@@ -1,5 +1,6 @@
 """``num_workers`` loads batches in other processes, and changes no result."""
 
+import gc
 import logging
 import multiprocessing
 import os
@@ -17,6 +18,7 @@ from torch_models import mlp, vectors
 import offbeat
 from offbeat.core import system
 from offbeat.workers.tasks.torch.loader import BatchLoader, Request
+from offbeat.workers.tasks.torch.loader_processes import LoaderProcesses
 from offbeat.workers.tasks.torch.samples import Samples, generators
 
 
@@ -202,6 +204,23 @@ def test_a_run_continues_when_its_loaders_are_killed(caplog):
     (warning,) = caplog.messages
     assert "num_workers=2 has no effect from now on" in warning
     assert_same_run(result, offbeat.run(make_task(), "pure", 2, **settings))
+
+
+def test_a_request_to_a_dead_loader_leaves_no_error_for_the_garbage_collector(monkeypatch):
+    ignored = []
+    monkeypatch.setattr("sys.unraisablehook", ignored.append)
+    others = set(multiprocessing.active_children())
+    processes = LoaderProcesses({"data": Samples(Augmented(), None, None)}, 1)
+    (child,) = set(multiprocessing.active_children()) - others
+    child.kill()
+    child.join()
+    cycle = [processes.submit("data", [np.arange(4)], 0).exception()]
+    assert "it has ended" in str(cycle[0])
+    processes.close()
+    cycle.append(cycle)
+    del cycle, processes
+    gc.collect()
+    assert ignored == []
 
 
 @pytest.mark.wide
