@@ -113,7 +113,10 @@ class Calibration:
     def __init__(self, project, temporary, hosts, case, *options, is_unchanged=False):
         self.project, self.temporary = project, temporary
         self.words = [case, str(project / "notes"), "{out}", "{seed}", "a b", "{x}"]
-        (project / "train.py").write_text(UNCHANGED if is_unchanged else SCRIPT)
+        text = UNCHANGED if is_unchanged else SCRIPT
+        if case == "unported":  # in a script that names the wrapper, its steps would be a warm-up
+            text = text.partition("optimizer = offbeat.DistributedOptimizer")[0]
+        (project / "train.py").write_text(text)
         option = "--ddp" if is_unchanged else "--script"
         words = [option, "train.py", "--hosts", hosts, "--seconds", "2", *options]
         with (project.parent / "output").open("w") as output:
