@@ -57,7 +57,7 @@ class Rank:
         )
         self.board = board = StatusBoard(store, ranks)
         self.exchanges = exchange_tracker.ExchangeTracker(transport, store, board.raise_failure)
-        self.exchanges.announce_end.detach()  # the simulation has ended by then
+        self.exchanges.leave.detach()  # the simulation has ended by then
         connection = SimpleNamespace(
             board=board, exchanges=self.exchanges, transport=transport, store=store, all_ranks=ranks
         )

@@ -13,6 +13,7 @@ import sys
 import time
 import weakref
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 import torch.distributed as dist
@@ -109,11 +110,16 @@ class ExchangeTracker:
             self._keys[transport.index]: json.dumps(ExchangeCount(kind=ENDED)),
             self._counters[-1]: str(transport.ranks[transport.index] + 1),
         }
-        self.announce_end = weakref.finalize(self, _publish_end, store, end, os.getpid())
-        call_at_exit_of_child(self.announce_end)
+        self.announce_end = partial(_publish_end, store, end, os.getpid())
+        # A rank that has ended may still serve others. It leaves after its threads have stopped,
+        # since their finalisers are younger than this one, and so run first.
+        left = [f"{key}/left" for key in self._keys]
+        last = end | {left[transport.index]: "1"}
+        self.leave = weakref.finalize(self, _publish_end, store, last, os.getpid())
+        call_at_exit_of_child(self.leave)
         if dist.get_rank() == 0 and os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != "True":
             server = get_group_store(transport.group)
-            atexit.register(_keep_store_open, server, store, self._keys, self.announce_end)
+            atexit.register(_keep_store_open, server, store, left, self.leave)
 
     def count_exchange(self, kind: str = ROUND) -> None:
         """Announce an exchange, before it begins."""
@@ -231,16 +237,14 @@ def _publish_end(store: dist.Store, values: dict[str, str], pid: int) -> None:
 
 
 def _keep_store_open(
-    server: dist.Store, store: dist.Store, keys: list[str], end: Callable[[], object]
+    server: dist.Store, store: dist.Store, keys: list[str], leave: Callable[[], object]
 ) -> None:
-    """Hold the ``server`` until the others end, or torch prints a stack trace when they write."""
-    end()
+    """Hold the ``server`` until the others leave, or torch prints a stack trace as they use it."""
+    leave()
     end_s = time.monotonic() + KEEP_STORE_S
     while time.monotonic() < end_s and not hasattr(sys, "last_value"):
         try:
-            if all(
-                ExchangeCount(*json.loads(text)).kind == ENDED for text in store.multi_get(keys)
-            ):
+            if store.check(keys):
                 return
         except dist.DistError as error:  # another process hosted it
             log.info("the process group's store is gone: %s", error)
