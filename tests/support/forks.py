@@ -177,7 +177,8 @@ def make_torchrun_fork_ranks():
 def main():
     """In a fork, do what ``python`` does with the words in ``sys.argv``."""
     words = sys.argv[2:] if sys.argv[1] == "-u" else sys.argv[1:]
-    if words[:2] == ["-m", "torch.distributed.run"]:
+    # If a preloaded library has initialised CUDA, this is a new interpreter, which cannot fork.
+    if words[:2] == ["-m", "torch.distributed.run"] and get_preloaded() is not None:
         make_torchrun_fork_ranks()
     sys.orig_argv = [sys.executable, *words]
     if "DEVICE_COUNTS_NAME" in os.environ and "torch" in sys.modules:
