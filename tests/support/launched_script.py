@@ -80,7 +80,12 @@ def main(folder, name, options):
     optimizer.log_to(folder / "records")
     data = make_data()
     sampler = offbeat.SharedBatchSampler(data, BATCH, shuffle=False)
-    loader = DataLoader(data, batch_sampler=sampler, num_workers=options.get("workers", 0))
+    loader = DataLoader(
+        data,
+        batch_sampler=sampler,
+        num_workers=options.get("workers", 0),
+        multiprocessing_context=options.get("loader_context"),
+    )
     checkpoint = folder / f"{name}.pt"
     if checkpoint.exists():
         saved = torch.load(checkpoint)

@@ -120,7 +120,8 @@ def test_machines_with_a_simulated_gpu_heal_each_other_and_serve_metrics(machine
 @pytest.mark.parametrize("method", [*METHODS, "allreduce"])
 def test_the_others_go_on_without_a_machine_until_it_returns(machines, method):
     machines.configure("abc", "--timeout-s=4", "--hang-timeout-s=6", method=method, saves_every=50)
-    machines.start("abc", workers=1)
+    # A worker of Python's fork server first imports torch, which can outlast this hang timeout.
+    machines.start("abc", workers=1, loader_context="fork")
     machines.wait_for_batches("abc")
 
     machines.kill("a")
