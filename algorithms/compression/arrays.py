@@ -2,7 +2,7 @@
 
 import typing
 from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from numpy.typing import DTypeLike, NDArray
@@ -67,10 +67,65 @@ def cast[ArrayT: Array](x: ArrayT, dtype: DTypeLike) -> ArrayT:
     return typing.cast(ArrayT, converted)
 
 
+def as_type[ArrayT: Array](x: ArrayT, dtype: DTypeLike) -> ArrayT:
+    """Return ``x`` converted to ``dtype``, which is ``x`` itself if it has that type."""
+    converted = x.to(_get_torch_dtype(x, dtype)) if is_tensor(x) else x.astype(dtype, copy=False)
+    return typing.cast(ArrayT, converted)
+
+
 def view_as[ArrayT: Array](x: ArrayT, dtype: DTypeLike) -> ArrayT:
     """Return the bits of ``x`` as numbers of ``dtype``."""
     view = x.view(_get_torch_dtype(x, dtype)) if is_tensor(x) else x.view(dtype)
     return typing.cast(ArrayT, view)
+
+
+def find_row_maxima(blocks: Any) -> Any:
+    """Return the largest of each row of ``blocks [m, block]``, as ``[m, 1]``."""
+    return blocks.amax(1, keepdim=True) if is_tensor(blocks) else blocks.max(1, keepdims=True)
+
+
+def multiply_matrices(left: Any, right: Any) -> Any:
+    """Return ``left @ right`` in the type of ``left``, whatever autocast would choose."""
+    out = allocate_like(left, (*left.shape[:-1], right.shape[1]), dtype_of(left))
+    return get_namespace(left).matmul(left, right, out=out)
+
+
+def _make_shifts(like: "torch.Tensor", bits: int) -> "torch.Tensor":
+    """Return the place of each field of ``bits`` within a byte."""
+    shifts: torch.Tensor = get_namespace(like).arange(
+        0, 8, bits, dtype=like.dtype, device=like.device
+    )
+    return shifts
+
+
+def pack_fields(fields: Any, bits: int) -> Any:
+    """Return uint8 ``fields [m, k]`` of 1, 2, 4 or 8 ``bits`` as bytes, the first field lowest."""
+    if bits == 8:
+        return fields
+    m, k = fields.shape
+    if is_tensor(fields):
+        by_byte = fields.reshape(m, k * bits // 8, 8 // bits) << _make_shifts(fields, bits)
+        return by_byte.sum(2, dtype=fields.dtype)
+    while bits < 8:  # each pass joins neighbouring bytes
+        pairs = np.ascontiguousarray(fields).view("<u2")
+        fields, bits = (pairs | pairs >> 8 - bits).astype(np.uint8), 2 * bits
+    return fields
+
+
+def unpack_fields(data: Any, bits: int) -> Any:
+    """Invert ``pack_fields``. Fields of 8 ``bits`` are ``data`` itself."""
+    if bits == 8:
+        return data
+    if is_tensor(data):
+        return (data[..., None] >> _make_shifts(data, bits) & 2**bits - 1).flatten(-2)
+    width = 8
+    while width > bits:  # each pass splits the bytes
+        width //= 2
+        pairs = data.astype("<u2")
+        pairs |= pairs << 8 - width
+        pairs &= 0x0101 * (2**width - 1)
+        data = pairs.view(np.uint8)
+    return data
 
 
 def make_operand(x: Array, number: float) -> "torch.Tensor | float":

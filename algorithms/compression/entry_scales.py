@@ -21,21 +21,27 @@ so all devices agree. An update looks at each entry's level in one mean:
 - An entry that has forced a cut loses as many bits.
 """
 
-import functools
-import operator
-from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.algorithms.compression.arrays import allocate_like, cast, view_as
+from offbeat.algorithms.compression.arrays import (
+    allocate_like,
+    as_type,
+    find_row_maxima,
+    pack_fields,
+    view_as,
+)
 from offbeat.algorithms.compression.row_formats import (
+    Coding,
     IntegerRows,
     RowFormat,
-    borrow_bits,
+    append_trailers,
+    choose,
     clip_integers,
-    find_row_maxima,
+    may_hold,
+    read_trailers,
 )
 from offbeat.core.errors import PeerError
 from offbeat.core.tensors import get_namespace, is_tensor, to_numpy
@@ -82,36 +88,33 @@ class EntryScales(NamedTuple):
         return b"".join([self.rounds.to_bytes(COUNTER_BYTES, "little"), *arrays])
 
 
-def is_update(scales: EntryScales | None) -> bool:
-    """Return whether the next mean updates the ``scales``. None stands for the initial ones."""
-    return scales is None or _is_update_round(scales.rounds)
-
-
 def _is_update_round(number: int) -> bool:
     return number < EAGER_ROUNDS or number % UPDATE_PERIOD == 0
-
-
-def has_stale_errors(scales: EntryScales | None) -> bool:
-    """Return whether the last mean has updated the ``scales``, so that entries may have gained."""
-    return scales is not None and _is_update_round(scales.rounds - 1)
-
-
-def drop_stale_errors(errors: Any, scales: EntryScales | None, scratch: Any) -> Any:
-    """Return ``errors`` without those of entries that have just gained, perhaps in ``scratch``."""
-    if scales is None or not has_stale_errors(scales):
-        return errors
-    is_kept = scales.entries >= READY
-    if not is_tensor(is_kept) and is_kept.all():
-        return errors
-    scratch[...] = is_kept
-    scratch *= errors
-    return scratch
 
 
 class ScaledFormat(RowFormat):
     """A format whose rows depend on ``EntryScales``, which all nodes derive from the means."""
 
     first_entry = 0  # each entry's byte before the first mean
+
+    def make_first_scales(self, like: Any, count: int) -> EntryScales:
+        """Return the scales of ``count`` blocks before the first mean, beside ``like``."""
+        entries = allocate_like(like, (count, self.block), np.uint8)
+        peaks = allocate_like(like, (count,), np.uint8)
+        entries[...], peaks[...] = self.first_entry, 0
+        return EntryScales(0, entries, peaks)
+
+    def describe_round(self, scales: EntryScales | None, like: Any) -> Coding:
+        """Return the coding after these ``scales``, or of the first round, beside ``like``."""
+        if scales is None:
+            return Coding(is_update=True, is_eager=True)
+        rounds = scales.rounds
+        return Coding(
+            is_update=_is_update_round(rounds),
+            follows_update=rounds > 0 and _is_update_round(rounds - 1),
+            is_eager=rounds < EAGER_ROUNDS,
+            entries=scales.entries,
+        )
 
     def parse_scales(self, data: bytes, count: int) -> EntryScales:
         """Return the scales of ``count`` blocks that ``data`` is a dump of, or raise PeerError."""
@@ -131,33 +134,16 @@ class ScaledFormat(RowFormat):
         """Return whether an update can give these bytes."""
         raise NotImplementedError
 
-    def advance_scales(
-        self, scales: EntryScales | None, rows: Any, pieces: list[slice]
-    ) -> EntryScales:
-        """Return the ``scales`` after the mean ``rows``, which it reads in these ``pieces``."""
-        rounds = 0 if scales is None else scales.rounds
-        if scales is not None and not is_update(scales):
-            return scales._replace(rounds=rounds + 1)
-        entries = allocate_like(rows, (len(rows), self.block), np.uint8)
-        new = EntryScales(rounds + 1, entries, allocate_like(rows, (len(rows),), np.uint8))
-        if scales is None:
-            new.entries[...], new.peaks[...] = self.first_entry, 0
-            scales = new._replace(rounds=0)
-        for piece in pieces:
-            updated = self._update_scales(scales.select_blocks(piece), rows[piece])
-            new.entries[piece], new.peaks[piece] = updated
-        return new
-
-    def _update_scales(self, scales: EntryScales, rows: Any) -> tuple[Any, Any]:
-        """Return the next entries and peaks."""
+    def update_scales(self, rows: Any, peaks: Any, coding: Coding) -> tuple[Any, Any]:
+        """Return the entries and the ``peaks [m, 1]`` that follow a mean's ``rows``, as uint8."""
         raise NotImplementedError
 
 
-def _read_boosts(scales: EntryScales | None) -> Any:
+def _read_boosts(coding: Coding) -> Any:
     """Return the boosts, or None if the host sees that there are none."""
-    if scales is None:
+    if coding.entries is None:
         return None
-    boosts = scales.entries & BOOST_MASK
+    boosts = coding.entries & BOOST_MASK
     return boosts if is_tensor(boosts) or boosts.max() else None
 
 
@@ -171,6 +157,19 @@ def _expand_cuts(codes: Any) -> Any:
     return get_namespace(codes).maximum(codes, 2 * codes - 8)
 
 
+def _read_cut_codes(rows: Any) -> Any:
+    return ~read_trailers(rows) & 15
+
+
+def _spread_steps(steps: Any, boosts: Any, cut_codes: Any) -> Any:
+    """Return the bits of each entry's step, given those of the blocks' ``steps``."""
+    if boosts is None:
+        return steps
+    cuts = _expand_cuts(cut_codes)
+    finer = get_namespace(steps).maximum(boosts, as_type(cuts, np.uint8))
+    return steps + (cuts << EXPONENT) - (as_type(finer, np.int32) << EXPONENT)
+
+
 class ScaledRows(IntegerRows, ScaledFormat):
     """A block's codes, followed by 8 bits of exponent and 4 of mantissa of its step, and its cut.
 
@@ -180,85 +179,59 @@ class ScaledRows(IntegerRows, ScaledFormat):
 
     first_entry = READY
 
-    def write_rows(
-        self,
-        blocks: Any,
-        rows: Any,
-        rounded: Any,
-        scratch: Any,
-        scales: EntryScales | None,
-        is_active: Any,
-    ) -> None:
+    def encode(self, blocks: Any, coding: Coding, is_active: Any = None) -> tuple[Any, Any]:
+        """Return the rows and their values. An update marks the entries that are not active."""
         lib = get_namespace(blocks)
-        boosts = _read_boosts(scales)
-        magnitudes = self._find_magnitudes(blocks, rounded)
+        boosts = _read_boosts(coding)
+        magnitudes = self._find_magnitudes(blocks)
         steps = self._choose_steps(magnitudes, 19)
         exponents = steps >> EXPONENT
         cuts = MAX_BOOST + 1 - exponents  # every entry's step must be a normal number
         if boosts is not None:
             # This multiplies by 2^(b - MAX_BOOST), which unlike 2^b cannot overflow.
-            shifts = borrow_bits(scratch)
-            shifts[...] = view_as(boosts - MAX_BOOST, np.int8)
-            shifts <<= EXPONENT
-            magnitudes += shifts
+            boosted = magnitudes + (as_type(boosts, np.int32) - MAX_BOOST << EXPONENT)
             limits = view_as(view_as(steps, np.float32) * (self.top_level + 0.25), np.int32)
-            cuts = lib.maximum(cuts, MAX_BOOST - (limits - find_row_maxima(magnitudes) >> EXPONENT))
+            cuts = lib.maximum(cuts, MAX_BOOST - (limits - find_row_maxima(boosted) >> EXPONENT))
         cuts = clip_integers(lib.where(exponents == NOT_FINITE, MAX_BOOST, cuts), 0, MAX_BOOST)
-        codes = lib.minimum(cuts, cuts + 9 >> 1)
-        view_as(rows, np.int16)[:, -1] = steps >> 15 | 15 - codes
-        steps = self._spread_steps(steps, boosts, codes, scratch)
-        entry_codes = view_as(self._round_levels(blocks, steps, rounded), np.uint8)
-        entry_codes += self.top_level + 1
-        if is_active is not None:
-            entry_codes *= _to_ones(is_active)
-        self._write_codes(entry_codes, rows)
+        cut_codes = lib.minimum(cuts, cuts + 9 >> 1)
+        entry_steps = _spread_steps(steps, boosts, cut_codes)
+        codes, rounded = self._round_levels(blocks, entry_steps, self.top_level + 1)
+        if may_hold(coding.is_update):
+            codes = choose(coding.is_update, codes * _to_ones(is_active), codes)
+        return append_trailers(pack_fields(codes, self.bits), steps >> 15 | 15 - cut_codes), rounded
 
-    def decode(self, rows: Any, blocks: Any, scales: EntryScales | None = None) -> None:
-        boosts = _read_boosts(scales)
-        cut_codes = None if boosts is None else self._read_cut_codes(rows)
-        steps = self._spread_steps(self.read_steps(rows), boosts, cut_codes, blocks)
+    def decode(self, rows: Any, coding: Coding) -> Any:
+        steps = _spread_steps(self.read_steps(rows), _read_boosts(coding), _read_cut_codes(rows))
         codes = self.read_codes(rows)
         levels = codes - (self.top_level + 1)
-        if is_update(scales):
-            levels *= _to_ones(codes != 0)
-        get_namespace(rows).multiply(
-            view_as(steps, np.float32), view_as(levels, np.int8), out=blocks
-        )
+        if may_hold(coding.is_update):
+            levels = choose(coding.is_update, levels * _to_ones(codes != 0), levels)
+        return self._scale_levels(view_as(levels, np.int8), steps)
 
-    def find_active(self, by_node: Sequence[Any], piece: slice) -> Any:
-        """Return which entries in a ``piece`` of the nodes' rows are not zero on all of them."""
-        return (
-            self.read_codes(functools.reduce(operator.or_, (rows[piece] for rows in by_node))) != 0
-        )
+    def drop_stale_errors(self, errors: Any, coding: Coding) -> Any:
+        """Return the ``errors`` without those of the entries that have just gained."""
+        if not may_hold(coding.follows_update):
+            return errors
+        is_kept = coding.entries >= READY
+        if not is_tensor(is_kept) and is_kept.all():
+            return errors
+        return choose(coding.follows_update, errors * is_kept, errors)
 
     def read_steps(self, rows: Any) -> Any:
-        return (cast(view_as(rows, np.int16)[:, -1], np.int32) & 0xFFF0) << 15
-
-    def _read_cut_codes(self, rows: Any) -> Any:
-        return cast(~view_as(rows, np.int16)[:, -1] & 15, np.int32)
-
-    def _spread_steps(self, steps: Any, boosts: Any, cut_codes: Any, scratch: Any) -> Any:
-        """Return the bits of each entry's step, given those of the blocks' ``steps``."""
-        if boosts is None:
-            return steps[:, None]
-        lib, cuts = get_namespace(steps), _expand_cuts(cut_codes)
-        bits = borrow_bits(scratch)
-        bits[...] = lib.maximum(boosts, cast(cuts, np.uint8)[:, None])
-        bits <<= EXPONENT
-        return lib.subtract((steps + (cuts << EXPONENT))[:, None], bits, out=bits)
+        return (read_trailers(rows) & 0xFFF0) << 15
 
     def are_entries_valid(self, entries: NDArray) -> bool:
         return bool((entries & BOOST_MASK).max(initial=0) <= MAX_BOOST)
 
-    def _update_scales(self, scales: EntryScales, rows: Any) -> tuple[Any, Any]:
+    def update_scales(self, rows: Any, peaks: Any, coding: Coding) -> tuple[Any, Any]:
         lib = get_namespace(rows)
-        exponents, old_peaks = self.read_steps(rows) >> EXPONENT, cast(scales.peaks, np.int32)
+        exponents, old_peaks = self.read_steps(rows) >> EXPONENT, as_type(peaks, np.int32)
         is_finite = exponents != NOT_FINITE
         is_blank = (exponents <= MAX_BOOST) | ~is_finite  # as of a token that no batch had
         peaks = lib.where(is_blank, old_peaks, lib.maximum(exponents, old_peaks - 1))
         # A cut is no boost's fault as far as the block's large entries were smaller than usual.
-        allowances = cast(clip_integers(peaks - exponents, 0, MAX_BOOST), np.uint8)
-        cuts = cast(_expand_cuts(self._read_cut_codes(rows)), np.uint8)
+        allowances = as_type(clip_integers(peaks - exponents, 0, MAX_BOOST), np.uint8)
+        cuts = as_type(_expand_cuts(_read_cut_codes(rows)), np.uint8)
         is_uncut = cuts <= allowances + SPARE_BITS[self.bits]
 
         codes = self.read_codes(rows)
@@ -267,20 +240,20 @@ class ScaledRows(IntegerRows, ScaledFormat):
         is_zero = _to_ones(levels == 0)
         is_quiet = _to_ones(levels <= QUIET_LEVELS[self.bits])
         is_loud = is_active - is_quiet
-        boosts = scales.entries & BOOST_MASK
-        countdowns = scales.entries - boosts
+        boosts = coding.entries & BOOST_MASK
+        countdowns = coding.entries - boosts
         is_ready = _to_ones(countdowns <= READY)
 
-        ceilings = lib.maximum(boosts, cuts[:, None])
-        ceilings += (allowances - cuts)[:, None]  # the boosts that would usually give these steps
+        ceilings = lib.maximum(boosts, cuts)
+        ceilings += allowances - cuts  # the boosts that would usually give these steps
         is_usual = _to_ones(ceilings <= boosts + GAIN)  # far finer steps show a starved entry too
         ceilings += _to_ones(levels <= self.top_level // 2) * HEADROOMS[self.bits]
         ceilings += (is_loud ^ 1) * MAX_BOOST
         limits = _to_ones(is_finite) * (MAX_BOOST - GAIN + 1)
-        gains = is_zero & is_ready & _to_ones(boosts < limits[:, None])
+        gains = is_zero & is_ready & _to_ones(boosts < limits)
         boosts = lib.minimum(boosts, ceilings) + gains * GAIN
 
         is_seen = (is_loud | is_ready & (is_quiet - is_zero)) & is_usual
-        is_counted = is_quiet & _to_ones(is_uncut)[:, None] & (is_ready ^ 1)
+        is_counted = is_quiet & _to_ones(is_uncut) & (is_ready ^ 1)
         countdowns += (_to_ones(countdowns == GAINED) - gains - is_counted) * READY
-        return boosts + lib.maximum(countdowns, is_seen * SEEN), peaks
+        return boosts + lib.maximum(countdowns, is_seen * SEEN), as_type(peaks, np.uint8)

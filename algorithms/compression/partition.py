@@ -23,40 +23,32 @@ import operator
 import typing
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from itertools import pairwise
+from itertools import chain, pairwise
 from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.algorithms.compression.arrays import DEVICE_CHUNK, allocate_like, cast, view_as
+from offbeat.algorithms.compression import row_stages
+from offbeat.algorithms.compression.arrays import DEVICE_CHUNK, allocate_like, as_type, view_as
 from offbeat.algorithms.compression.compiled import (
     BLOCK,
     NO_BYTES,
+    ROTATED_LOADING_ENTRIES,
     Family,
     Kernels,
+    Loop,
     find_kernels,
     load_kernels,
+    load_loop,
 )
 from offbeat.algorithms.compression.contract import Compressor, is_identity, is_rotated
-from offbeat.algorithms.compression.entry_scales import (
-    EntryScales,
-    ScaledFormat,
-    ScaledRows,
-    drop_stale_errors,
-    has_stale_errors,
-    is_update,
-)
+from offbeat.algorithms.compression.entry_scales import EntryScales, ScaledFormat, ScaledRows
 from offbeat.algorithms.compression.halves import BF16
 from offbeat.algorithms.compression.integers import Integers
 from offbeat.algorithms.compression.rotated import RotatedPairs, RotatedSign
 from offbeat.algorithms.compression.rotated_rows import RotatedRows
-from offbeat.algorithms.compression.row_formats import (
-    BFloat16Rows,
-    IntegerRows,
-    RowFormat,
-    measure_rows,
-)
+from offbeat.algorithms.compression.row_formats import BFloat16Rows, Coding, IntegerRows, RowFormat
 from offbeat.core.array_types import Array
 from offbeat.core.errors import PeerError, StorageError
 from offbeat.core.state import Stateful
@@ -72,8 +64,8 @@ from offbeat.core.tensors import (
 HOST_PIECE = 2**17  # entries at a time: more leave the cache, and fewer need too many calls
 MIN_LOOPED_ENTRIES = 2**13  # a shorter part is decoded for all nodes in one call
 
-# Returns the values of a slice of blocks, given two scratch arrays. It may return the first.
-ReadPiece = Callable[[slice, Any, Any], Any]
+# Returns the rows and the new errors of a slice of blocks, given their errors and their coding.
+EncodePiece = Callable[[slice, Any, Coding], tuple[Any, Any]]
 
 
 def can_partition(compressor: Compressor) -> bool:
@@ -93,31 +85,14 @@ def _choose_format(
     return BFloat16Rows(dtype) if isinstance(compressor, BF16) else RowFormat(dtype)
 
 
-def _scale_into(target: Any, values: Any, factor: float) -> None:
-    if factor == 1:
-        target[...] = values
-    elif target.dtype == values.dtype:
-        get_namespace(values).multiply(values, factor, out=target)
-    else:
-        target[...] = values * factor
+def _select_piece(coding: Coding, piece: slice) -> Coding:
+    return coding if coding.entries is None else coding._replace(entries=coding.entries[piece])
 
 
-def _drop_spike_errors(errors: Any, values: Any, out: Any) -> Any:
-    """Return ``errors`` without the blocks in which they exceed ``values``, perhaps in ``out``."""
-    largest = measure_rows(values)
-    is_kept = (measure_rows(errors) <= largest) | (largest == 0)
-    if not is_tensor(is_kept) and is_kept.all():
-        return errors
-    return get_namespace(errors).multiply(errors, is_kept[:, None], out=out)
-
-
-def _select_piece(scales: EntryScales | None, piece: slice) -> EntryScales | None:
-    return None if scales is None else scales.select_blocks(piece)
-
-
-def _flatten_entries(scales: EntryScales | None, piece: slice) -> NDArray:
+def _flatten_entries(coding: Coding, piece: slice) -> NDArray:
     """Return the entries of some blocks' scales as the compiled loops take them."""
-    return NO_BYTES if scales is None else np.ascontiguousarray(scales.entries[piece]).reshape(-1)
+    entries = coding.entries
+    return NO_BYTES if entries is None else np.ascontiguousarray(entries[piece]).reshape(-1)
 
 
 def _move_beside(data: Any, like: Array) -> Any:
@@ -200,12 +175,16 @@ class Partition:
                 padded[..., place] = values[..., entries]
         return padded.reshape(-1, self.format.block)
 
-    def join_blocks(self, blocks: Array) -> Array:
-        """Invert ``split_blocks`` for one vector."""
-        padded = blocks.reshape(-1)
-        if len(self._runs) <= 1:
-            return padded[: self.d]
-        return get_namespace(padded).concatenate([padded[place] for _, place in self._runs])
+    def read_blocks(self, values: Any, blocks: slice) -> Any:
+        """Return some ``blocks`` of ``split_blocks`` of one vector, as a view if they are one."""
+        block, segments = self.format.block, self.list_segments(blocks)
+        if len(segments) == 1 and not segments[0][1].stop % block:
+            return values[segments[0][0]].reshape(-1, block)
+        lib = get_namespace(values)
+        zeros = allocate_like(values, [block], dtype_of(values))
+        zeros[...] = 0
+        parts = [part for run, at in segments for part in (values[run], zeros[: -at.stop % block])]
+        return lib.concatenate(parts).reshape(-1, block)
 
     def list_runs(self) -> list[tuple[slice, slice]]:
         """Return each run of the vector's entries that has no padding within, and its blocks."""
@@ -265,13 +244,19 @@ class PartReducer(Stateful):
         self._family: Family | None = None  # of the compiled loops
         if isinstance(self._format, RotatedRows):
             self._family = "rotated_rows"
-            self._format.load_update(partition.d)
+            self._load_update(partition.d)
         elif isinstance(self._format, IntegerRows) and self._format.block == BLOCK:
             self._family = "rows"
         self._load_kernels(partition.d)  # before the first step
 
     def _load_kernels(self, entries: int) -> Kernels | None:
         return load_kernels(self._family, entries, self._format.dtype) if self._family else None
+
+    def _load_update(self, entries: int) -> Loop | None:
+        """Return the compiled loop that updates the scales of so many ``entries``, if any does."""
+        if self._family != "rotated_rows":
+            return None
+        return load_loop("advance_sizes", entries, self._format.dtype, ROTATED_LOADING_ENTRIES)
 
     def _find_kernels(self, vector: Array) -> Kernels | None:
         """Return the compiled loops, if they suit the format and this vector."""
@@ -324,17 +309,23 @@ class PartReducer(Stateful):
 
         Exact ones are a view of the values, if the factor is 1.
         """
-        if values.ndim == 1 and not self._format.is_exact:
-            count = self.partition.block_count
+        partition, form = self.partition, self._format
+        if values.ndim == 1 and not form.is_exact:
             if kernels := self._find_kernels(values):
-                runs = ((values[run], blocks) for run, blocks in self.partition.list_runs())
-                return self._encode_compiled(kernels, runs, factor, count, "sender")
-            return self._encode_pieces(self._read_vector(values, factor), values, count, "sender")
+                runs = ((values[run], blocks) for run, blocks in partition.list_runs())
+                return self._encode_compiled(kernels, runs, factor, partition.block_count, "sender")
+
+            def encode_piece(piece: slice, errors: Any, coding: Coding) -> tuple[Any, Any]:
+                blocks = partition.read_blocks(values, piece)
+                if dtype_of(blocks) == form.dtype:
+                    return row_stages.encode_values(form, blocks, factor, errors, coding)
+                blocks = as_type(blocks * factor, form.dtype)
+                return row_stages.encode_values(form, blocks, 1.0, errors, coding)
+
+            return self._encode_pieces(encode_piece, values, partition.block_count, "sender")
         if factor != 1:
             values = values * factor
-        if dtype_of(values) != self._format.dtype:
-            values = cast(values, self._format.dtype)
-        return self._encode_blocks(self.partition.split_blocks(values), "sender")
+        return self._encode_blocks(partition.split_blocks(as_type(values, form.dtype)))
 
     @property
     def can_encode_partly(self) -> bool:
@@ -379,18 +370,15 @@ class PartReducer(Stateful):
         count = len(rows) // n
         if not is_tensor(rows) and count * block >= MIN_LOOPED_ENTRIES:
             return self._average_rows(list(rows.reshape(n, count, -1)), count)
-        if self._format.is_exact:
-            blocks = view_as(received, self._format.dtype)
-        else:
-            blocks = allocate_like(rows, (len(rows), block), self._format.dtype)
-            scales = self._find_scales("owner", rows, len(rows))
-            for piece in self._list_pieces(rows, len(rows)):
-                self._format.decode(rows[piece], blocks[piece], _select_piece(scales, piece))
-        by_node = blocks.reshape(n, count, block)
-        # NumPy adds in the order of the nodes, except that it adds single numbers pairwise.
-        total = by_node.sum(0) if count * block > 1 else by_node.cumsum(0)[-1]
-        total *= 1 / n
-        return self._encode_blocks(total, "owner", rows.reshape(n, count, -1))
+        form, by_node = self._format, rows.reshape(n, count, -1)
+        if form.is_exact:
+            mean = row_stages.add_nodes(view_as(by_node, form.dtype)) * (1 / n)
+            return view_as(mean.reshape(-1), np.uint8)
+
+        def encode_piece(piece: slice, errors: Any, coding: Coding) -> tuple[Any, Any]:
+            return row_stages.average_rows(form, by_node[:, piece], errors, coding)
+
+        return self._encode_pieces(encode_piece, rows, count, "owner", n)
 
     @np.errstate(all="ignore")
     def decode(self, gathered: Array, out: Any = None) -> Array:
@@ -410,52 +398,70 @@ class PartReducer(Stateful):
         if out is None:
             out = allocate_like(rows, (self.partition.d,), self._format.dtype)
         rows = _move_beside(rows, out)
-        scales = self._place_scales(rows)
+        coding = self._describe_round(self._place_scales(rows), rows)
         if kernels := self._find_kernels(out):
             for run, blocks in self.partition.list_runs():
-                self._decode_compiled(kernels, rows, "owner", scales, blocks, out[run], adds=False)
+                self._decode_compiled(kernels, rows, "owner", coding, blocks, out[run], adds=False)
         else:
-            self._decode_pieces(rows, scales, out)
+            self._decode_pieces(rows, coding, out)
         self.advance_scales(rows)
         return typing.cast(Array, out)
 
     def advance_scales(self, gathered: Array) -> None:
         """Update the scales as decoding these bytes does, if the partition has any."""
-        if isinstance(self._format, ScaledFormat):
+        if self.partition.scales_entries:
             rows = gathered.reshape(-1, self._format.nbytes)
-            pieces = self._list_pieces(rows, len(rows))
-            self._scales = self._format.advance_scales(self._place_scales(rows), rows, pieces)
+            self._scales = self._advance(self._place_scales(rows), rows)
+
+    def _advance(self, scales: EntryScales | None, rows: Any) -> EntryScales:
+        """Return the ``scales`` of some blocks after a mean that has these ``rows`` for them."""
+        form = self._format
+        assert isinstance(form, ScaledFormat)
+        scales = scales or form.make_first_scales(rows, len(rows))
+        coding, new = self._describe_round(scales, rows), scales._replace(rounds=scales.rounds + 1)
+        if not coding.is_update:
+            return new
+        if not is_tensor(rows) and (loop := self._load_update(BLOCK * len(rows))):
+            assert isinstance(form, RotatedRows)
+            entries, gain = np.array(scales.entries), form.get_gain(coding)
+            loop(np.ascontiguousarray(rows), gain, form.usual_eighths, entries.reshape(-1))
+            return new._replace(entries=entries)
+        lib = get_namespace(rows)
+        entries, peaks = lib.empty_like(scales.entries), lib.empty_like(scales.peaks)
+        for piece in self._list_pieces(rows, len(rows)):
+            entries[piece], peaks[piece, None] = row_stages.update_scales(
+                form, rows[piece], scales.peaks[piece, None], _select_piece(coding, piece)
+            )
+        return new._replace(entries=entries, peaks=peaks)
+
+    def _describe_round(self, scales: EntryScales | None, like: Array) -> Coding:
+        form = self._format
+        coding = form.describe_round(scales, like) if isinstance(form, ScaledFormat) else Coding()
+        return coding._replace(may_be_clipped=self.partition.may_be_clipped)
 
     def _decode_compiled(
         self,
         kernels: Kernels,
         rows: Any,
         role: str,
-        scales: EntryScales | None,
+        coding: Coding,
         blocks: slice,
         out: NDArray,
         adds: bool,
     ) -> None:
         """Write or add the values of some ``blocks`` of the ``rows`` of ``role`` to ``out``."""
-        is_scaled = self.partition.scales_entries
-        data, entries = np.ascontiguousarray(rows[blocks]), _flatten_entries(scales, blocks)
+        data, entries = np.ascontiguousarray(rows[blocks]), _flatten_entries(coding, blocks)
         if isinstance(form := self._formats[role], RotatedRows):
-            kernels.decode(data, form.get_flips(scales), entries, out, adds)
+            kernels.decode(data, form.get_flips(coding), entries, out, adds)
         else:
-            kernels.decode(data, is_scaled, entries, is_scaled and is_update(scales), out, adds)
+            is_scaled = self.partition.scales_entries
+            kernels.decode(data, is_scaled, entries, coding.is_update, out, adds)
 
-    def _decode_pieces(self, rows: Any, scales: EntryScales | None, out: Any) -> None:
-        scratch = self._allocate_piece(rows, len(rows))
-        is_contiguous = out.is_contiguous() if is_tensor(out) else out.flags.c_contiguous
-        can_write = is_contiguous and out.dtype == scratch.dtype
+    def _decode_pieces(self, rows: Any, coding: Coding, out: Any) -> None:
+        form = self._formats["owner"]
         for piece in self._list_pieces(rows, len(rows)):
-            blocks = scratch[: piece.stop - piece.start]
-            segments = self.partition.list_segments(piece)
-            entries, place = segments[0]
-            if can_write and place.stop == len(blocks) * self._format.block:
-                blocks, segments = out[entries].reshape(blocks.shape), []
-            self._formats["owner"].decode(rows[piece], blocks, _select_piece(scales, piece))
-            for entries, place in segments:
+            (blocks,) = row_stages.decode_rows(form, rows[piece], _select_piece(coding, piece))
+            for entries, place in self.partition.list_segments(piece):
                 out[entries] = blocks.reshape(-1)[place]
 
     def average_all(self, values: Array) -> Array:
@@ -469,73 +475,52 @@ class PartReducer(Stateful):
             size = choose_device_piece(self.partition.d, chunks * DEVICE_CHUNK)
         return max(1, -(-size // self._format.block))
 
-    def _list_pieces(self, like: Array, count: int) -> list[slice]:
-        """Divide ``count`` blocks into pieces of a size that suits the device of ``like``."""
-        size = self._count_piece_blocks(like)
+    def _list_pieces(self, like: Array, count: int, nodes: int = 1) -> list[slice]:
+        """Divide ``count`` blocks of so many ``nodes`` into pieces that suit ``like``'s device."""
+        size = -(-self._count_piece_blocks(like) // nodes)
         return [slice(first, min(first + size, count)) for first in range(0, count, size)]
-
-    def _allocate_piece(self, like: Array, count: int) -> Any:
-        """Return scratch memory for the longest of those pieces."""
-        shape = min(count, self._count_piece_blocks(like)), self._format.block
-        return allocate_like(like, shape, self._format.dtype)
-
-    def _read_vector(self, values: Any, factor: float) -> ReadPiece:
-        """Return a function that reads blocks of ``factor * values``, with their padding."""
-
-        def read_piece(piece: slice, scratch: Any, spare: Any) -> Any:
-            flat = scratch.reshape(-1)
-            segments = self.partition.list_segments(piece)
-            entries, place = segments[0]
-            if place.stop == len(flat) and factor == 1 and values.dtype == flat.dtype:
-                return values[entries].reshape(scratch.shape)
-            for entries, place in segments:
-                _scale_into(flat[place], values[entries], factor)
-                if gap := -place.stop % self._format.block:
-                    flat[place.stop : place.stop + gap] = 0
-            return scratch
-
-        return read_piece
 
     def _average_rows(self, by_node: Sequence[NDArray | None], count: int) -> NDArray:
         """Return the bytes of the mean of each node's ``count`` rows, a piece at a time."""
-        present = [rows for rows in by_node if rows is not None]
-        dtype, is_exact = self._format.dtype, self._format.is_exact
-        like = np.empty(0, np.uint8)
-        scales = self._find_scales("owner", like, count)
+        present, form = [rows for rows in by_node if rows is not None], self._format
         if present and (kernels := self._load_kernels(count * BLOCK)):
-            sums = self._add_compiled(kernels, present, scales, count)
+            sums = self._add_compiled(kernels, present, count)
             return self._encode_compiled(kernels, sums, 1 / len(by_node), count, "owner", present)
 
-        def read_piece(piece: slice, total: NDArray, spare: NDArray) -> NDArray:
-            partial: Any = 0.0
-            for index, rows in enumerate(present):
-                if is_exact:
-                    term = rows[piece].view(dtype)
-                else:
-                    term = spare if index else total
-                    self._format.decode(rows[piece], term, _select_piece(scales, piece))
-                partial = np.add(partial, term, out=total) if index else term
+        def average_piece(piece: slice, coding: Coding) -> NDArray:
+            terms = (form.decode(rows[piece], coding) for rows in present)
+            zeros = (
+                () if present else [np.zeros((piece.stop - piece.start, form.block), form.dtype)]
+            )
+            total = functools.reduce(operator.add, chain(terms, zeros))
             # Formats of single entries keep a zero's sign. As in NumPy's sum, it is never -0.
-            if self._format.block == 1:
-                partial = np.add(partial, 0.0, out=total)
-            return np.multiply(partial, 1 / len(by_node), out=total)
+            return (total + 0.0 if form.block == 1 else total) * (1 / len(by_node))
 
-        if not is_exact:
-            return to_numpy(self._encode_pieces(read_piece, like, count, "owner", present))
-        mean = np.empty((count, 1), dtype)
-        for piece in self._list_pieces(like, count):
-            read_piece(piece, mean[piece], like)
+        def encode_piece(piece: slice, errors: Any, coding: Coding) -> tuple[Any, Any]:
+            is_active = None
+            if isinstance(form, ScaledRows) and coding.is_update and present:
+                marks = functools.reduce(operator.or_, (rows[piece] for rows in present))
+                is_active = form.read_codes(marks) != 0
+            mean, owner = average_piece(piece, coding), self._formats["owner"]
+            return row_stages.encode_with_errors(owner, mean, errors, coding, is_active)
+
+        if not form.is_exact:
+            return to_numpy(self._encode_pieces(encode_piece, NO_BYTES, count, "owner"))
+        mean = np.empty((count, 1), form.dtype)
+        for piece in self._list_pieces(NO_BYTES, count):
+            mean[piece] = average_piece(piece, Coding())
         return mean.reshape(-1).view(np.uint8)
 
     def _add_compiled(
-        self, kernels: Kernels, by_node: Sequence[NDArray], scales: EntryScales | None, count: int
+        self, kernels: Kernels, by_node: Sequence[NDArray], count: int
     ) -> Iterator[tuple[NDArray, slice]]:
         """Yield the sum of the nodes' values and its blocks, for one piece after another."""
-        scratch = self._allocate_piece(NO_BYTES, count)
+        coding = self._find_coding("owner", NO_BYTES, count)
+        scratch = np.empty(min(count, self._count_piece_blocks(NO_BYTES)) * BLOCK, np.float32)
         for piece in self._list_pieces(NO_BYTES, count):
-            total = scratch[: piece.stop - piece.start].reshape(-1)
+            total = scratch[: (piece.stop - piece.start) * BLOCK]
             for index, rows in enumerate(by_node):
-                self._decode_compiled(kernels, rows, "sender", scales, piece, total, adds=index > 0)
+                self._decode_compiled(kernels, rows, "sender", coding, piece, total, adds=index > 0)
             yield total, piece
 
     def _encode_compiled(
@@ -558,86 +543,62 @@ class PartReducer(Stateful):
     ) -> PartialEncoding:
         """Return an encoding whose ``add`` takes the values of some blocks, and those blocks."""
         rows = np.empty((count, self._format.nbytes), np.uint8)
-        scales = self._find_scales(role, rows, count)
+        coding = self._find_coding(role, rows, count)
         if isinstance(form := self._formats[role], RotatedRows):
-            flips, drowned = form.get_flips(scales), form.get_drowned_share(scales)
-            can_be_spiky = form.can_be_spiky(scales)
+            flips, drowned = form.get_flips(coding), form.get_drowned_share(coding)
+            can_be_spiky = form.can_be_spiky(coding)
 
             def rotate(values: NDArray, blocks: slice) -> None:
-                entries = _flatten_entries(scales, blocks)
+                entries = _flatten_entries(coding, blocks)
                 kernels.encode(values, factor, flips, entries, drowned, can_be_spiky, rows[blocks])
 
             return PartialEncoding(rotate, lambda: self._finish_rows(role, None, rows))
         old, new = self._open_error(role, rows, count)
         is_scaled = self.partition.scales_entries
-        marks_zeros = is_scaled and is_update(scales)
-        rules = marks_zeros, has_stale_errors(scales), self.partition.may_be_clipped
+        rules = coding.is_update, coding.follows_update, coding.may_be_clipped
 
         def add(values: NDArray, blocks: slice) -> None:
             active = rows[:0]
-            if marks_zeros and received:
+            if coding.is_update and received:
                 active = functools.reduce(operator.or_, (theirs[blocks] for theirs in received))
             errors = old[blocks].reshape(-1), new[blocks].reshape(-1)
-            scaling = is_scaled, _flatten_entries(scales, blocks), np.ascontiguousarray(active)
+            scaling = is_scaled, _flatten_entries(coding, blocks), np.ascontiguousarray(active)
             kernels.encode(values, factor, *errors, rows[blocks], *scaling, *rules)
 
         return PartialEncoding(add, lambda: self._finish_rows(role, new, rows))
 
-    def _encode_blocks(self, blocks: Array, role: str, received: Any = None) -> Array:
-        if self._format.is_exact:
+    def _encode_blocks(self, blocks: Array) -> Array:
+        """Return the bytes of the ``blocks`` of one sender or of several."""
+        form = self._format
+        if form.is_exact:
             return view_as(blocks.reshape(-1), np.uint8)
-        if received is None and (kernels := self._find_kernels(blocks)):
+        if kernels := self._find_kernels(blocks):
             whole = blocks.reshape(-1), slice(0, len(blocks))
-            return self._encode_compiled(kernels, [whole], 1.0, len(blocks), role)
-        return self._encode_pieces(
-            lambda piece, *_: blocks[piece], blocks, len(blocks), role, received
-        )
+            return self._encode_compiled(kernels, [whole], 1.0, len(blocks), "sender")
+
+        def encode_piece(piece: slice, errors: Any, coding: Coding) -> tuple[Any, Any]:
+            return row_stages.encode_values(form, blocks[piece], 1.0, errors, coding)
+
+        return self._encode_pieces(encode_piece, blocks, len(blocks), "sender")
 
     def _encode_pieces(
-        self, read_piece: ReadPiece, like: Array, count: int, role: str, received: Any = None
+        self, encode_piece: EncodePiece, like: Array, count: int, role: str, nodes: int = 1
     ) -> Array:
-        """Return the bytes of ``count`` blocks plus the error of ``role``, and update it.
-
-        An owner passes the rows that it has ``received`` from each node.
-        """
-        lib = get_namespace(like)
+        """Return the bytes of ``count`` blocks plus the error of ``role``, and update it."""
         rows = allocate_like(like, (count, self._format.nbytes), np.uint8)
         if not count:
             return rows.reshape(-1)
-        scales = self._find_scales(role, like, count)
-        if not self._format.feeds_back_errors:
-            scratches = [self._allocate_piece(like, count) for _ in range(2)]
-            for piece in self._list_pieces(like, count):
-                first, second = [scratch[: piece.stop - piece.start] for scratch in scratches]
-                values, piece_scales = (
-                    read_piece(piece, first, second),
-                    _select_piece(scales, piece),
-                )
-                self._formats[role].write_rows(
-                    values, rows[piece], first, second, piece_scales, None
-                )
-            return self._finish_rows(role, None, rows)
-        old, new = self._open_error(role, like, count)
-        scratches = [self._allocate_piece(like, count) for _ in range(3)]
-        for piece in self._list_pieces(like, count):
-            rounded, spare, masked = [scratch[: piece.stop - piece.start] for scratch in scratches]
-            values = read_piece(piece, rounded, spare)
-            piece_scales = _select_piece(scales, piece)
-            is_sent = values != 0
-            carried = drop_stale_errors(old[piece], piece_scales, masked)
-            if self.partition.may_be_clipped:
-                carried = _drop_spike_errors(carried, values, masked)
-            sent = owed = lib.add(carried, values, out=new[piece])
-            if is_tensor(is_sent) or not is_sent.all():
-                sent = masked
-                sent[...] = is_sent
-                sent *= owed
-            is_active = None
-            if isinstance(self._format, ScaledRows) and is_update(scales):
-                has_nodes = received is not None and len(received)
-                is_active = self._format.find_active(received, piece) if has_nodes else is_sent
-            self._format.write_rows(sent, rows[piece], rounded, spare, piece_scales, is_active)
-            owed -= rounded
+        coding = self._find_coding(role, like, count)
+        old = new = None
+        if self._format.feeds_back_errors:
+            old, new = self._open_error(role, like, count)
+            if is_tensor(like):
+                coding = coding._replace(had_overflow=self._overflows.get(role, False))
+        for piece in self._list_pieces(like, count, nodes):
+            errors = None if old is None else old[piece]
+            rows[piece], errors = encode_piece(piece, errors, _select_piece(coding, piece))
+            if new is not None:
+                new[piece] = errors
         return self._finish_rows(role, new, rows)
 
     def _finish_rows(self, role: str, error: Any, rows: Any) -> Any:
@@ -672,23 +633,20 @@ class PartReducer(Stateful):
     def _follow_own_scales(self, rows: NDArray) -> None:
         """Derive the next scales of its part from its mean, to spare a copy from the device."""
         is_needed = self._scales is None or is_tensor(self._scales.entries)
-        if is_needed and isinstance(self._format, ScaledFormat):
-            pieces = self._list_pieces(rows, len(rows))
-            self._own_scales = self._format.advance_scales(self._find_own_scales(), rows, pieces)
+        if is_needed and self.partition.scales_entries:
+            self._own_scales = self._advance(self._find_own_scales(), rows)
 
-    def _find_scales(self, role: str, like: Array, count: int) -> EntryScales | None:
-        """Return the scales of the ``count`` blocks of ``role``, which may be of several nodes."""
-        if role == "sender":
-            scales = self._place_scales(like)
-        elif is_tensor(like):
-            scales = _select_piece(self._place_scales(like), self._own_blocks)
-        else:
-            scales = self._find_own_scales()
-        if scales is None or count == len(scales.entries):
-            return scales
-        nodes, lib = count // len(scales.entries), get_namespace(like)
-        entries, peaks = lib.tile(scales.entries, (nodes, 1)), lib.tile(scales.peaks, (nodes,))
-        return EntryScales(scales.rounds, entries, peaks)
+    def _find_coding(self, role: str, like: Array, count: int) -> Coding:
+        """Return the coding of the ``count`` blocks of ``role``, which may be of several nodes."""
+        if role == "owner" and not is_tensor(like):
+            return self._describe_round(self._find_own_scales(), like)
+        coding = self._describe_round(self._place_scales(like), like)
+        if role == "owner":
+            return _select_piece(coding, self._own_blocks)
+        if coding.entries is None or count == len(coding.entries):
+            return coding
+        nodes = count // len(coding.entries)
+        return coding._replace(entries=get_namespace(like).tile(coding.entries, (nodes, 1)))
 
     def _open_error(self, role: str, like: Array, count: int) -> tuple[Any, Any]:
         """Return the error of ``role`` beside ``like``, and the memory for its next value."""
@@ -699,10 +657,6 @@ class PartReducer(Stateful):
             new[...] = 0
             return new, new
         old = _move_beside(old, like)  # as after a restore
-        if overflow is not None and is_tensor(old):
-            fill = old.masked_fill if role in self._shared else old.masked_fill_
-            new = fill(overflow, 0)
-            return new, new
         return old, allocate_like(like, shape, dtype) if role in self._shared else old
 
     def _clear_after_overflow(self, rows: Any) -> None:

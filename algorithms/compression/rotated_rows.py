@@ -32,24 +32,31 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.algorithms.compression import compiled
-from offbeat.algorithms.compression.arrays import cast, view_as
-from offbeat.algorithms.compression.compiled import BLOCK, NO_BYTES, Loop, load_loop
+from offbeat.algorithms.compression.arrays import (
+    as_type,
+    find_row_maxima,
+    multiply_matrices,
+    pack_fields,
+    view_as,
+)
+from offbeat.algorithms.compression.compiled import BLOCK
 from offbeat.algorithms.compression.entry_scales import (
-    EAGER_ROUNDS,
     EXPONENT,
     MAX_BOOST,
     EntryScales,
     ScaledFormat,
-    is_update,
 )
 from offbeat.algorithms.compression.rotated import apply_hadamard, make_flips
 from offbeat.algorithms.compression.row_formats import (
     INFINITY,
     MAGNITUDE,
+    Coding,
+    append_trailers,
+    choose,
     clip_integers,
-    find_row_maxima,
+    may_hold,
     measure_rows,
+    read_trailers,
 )
 from offbeat.core.tensors import cache_device_constants, get_namespace, is_tensor, to_device
 
@@ -82,19 +89,15 @@ class Tables(NamedTuple):
 
     Attributes:
         hadamard: H, with the ``COLUMNS`` in their order.
-        flips: The diagonal of D in each stage of each round, ``[SIGN_PERIOD, 128]``.
-        sizes: The size for each value of an entry's byte.
+        flips: The diagonal of D in each stage, ``[2, 128]``. A format holds those of all rounds.
         levels: The q of a byte's entries, in row 256 * code + byte.
         factors: Likewise, what multiplies H q + OFFSET.
-        places: The value of each entry's lowest bit within a byte.
     """
 
     hadamard: Any
     flips: Any
-    sizes: Any
     levels: Any
     factors: Any
-    places: Any
 
 
 @cache
@@ -104,13 +107,12 @@ def _make_tables(bits: int, dtype: np.dtype) -> Tables:
     levels = np.array([[-1, 1, -3, 3], [-1, 1, -1, 1], [0] * 4, [0] * 4])
     spiky = np.array([0, SMALL, -1, 1]) / OFFSET
     factors = np.array([[1] * 4, [0, 0, 1, 1], spiky, spiky])  # no sender uses the fourth code
+    seeds = [(number % SIGN_PERIOD).to_bytes(4, "little") for number in range(SIGN_PERIOD + 1)]
     return Tables(
         np.ascontiguousarray(apply_hadamard(np.eye(BLOCK, dtype=dtype))[:, COLUMNS]),
-        make_flips([number.to_bytes(4, "little") for number in range(SIGN_PERIOD)], dtype),
-        (127 * 8 - np.arange(256, dtype=np.int32) << EXPONENT - 3).view(np.float32).astype(dtype),
+        make_flips(seeds, dtype),
         levels[:, fields].reshape(4 * 256, -1).astype(dtype),
         factors[:, fields].reshape(4 * 256, -1).astype(dtype),
-        (1 << shifts).astype(np.uint8),
     )
 
 
@@ -120,10 +122,14 @@ def _upload_tables(bits: int, dtype: np.dtype, device: Any) -> Tables:
 
 
 def _look_up(table: Any, indices: Any) -> Any:
-    """Return the ``table``'s rows or numbers at the ``indices`` of each block, ``[m, 128]``."""
-    if is_tensor(table):
-        return table.index_select(0, indices.reshape(-1).int()).reshape(-1, BLOCK)
-    return table.take(indices, 0).reshape(-1, BLOCK)
+    """Return the ``table``'s rows at the ``indices`` of each block, ``[..., m, 128]``."""
+    rows = table[indices] if is_tensor(table) else table.take(indices, 0)
+    return rows.reshape(*indices.shape[:-1], BLOCK)
+
+
+def _read_sizes(entries: Any) -> Any:
+    """Return the size that each entry's byte stands for."""
+    return view_as(127 * 8 - as_type(entries, np.int32) << EXPONENT - 3, np.float32)
 
 
 def _add_rows(blocks: Any) -> Any:
@@ -135,10 +141,26 @@ def _add_rows(blocks: Any) -> Any:
     return blocks
 
 
+def _count_rows(conditions: Any) -> Any:
+    """Return each block's sum of booleans or small integers, as int32 ``[m, 1]``."""
+    return conditions.sum(1, dtype=get_namespace(conditions).int32)[:, None]
+
+
 def _rotate(blocks: Any, hadamard: Any) -> Any:
-    if is_tensor(blocks):  # with ``out``, autocast leaves the type of the result alone
-        return get_namespace(blocks).matmul(blocks, hadamard.T, out=blocks.new_empty(blocks.shape))
+    if is_tensor(blocks):
+        return multiply_matrices(blocks, hadamard.T)
     return np.ascontiguousarray(apply_hadamard(blocks.take(COLUMNS, 1)).T)
+
+
+def _write_scales(exact: Any) -> Any:
+    """Return the upper 14 bits of a trailer, which stand for about the ``exact`` scales."""
+    single = as_type(exact * (exact >= MIN_SCALE), np.float32)
+    return clip_integers(view_as(single, np.int32) & MAGNITUDE, 0, INFINITY) + 2**16 >> 17 << 2
+
+
+def _read_scale_bits(trailers: Any) -> Any:
+    """Return the bits of each block's scale as a float32, in int32."""
+    return (trailers & 0xFFFC) << 15
 
 
 class RotatedRows(ScaledFormat):
@@ -163,127 +185,106 @@ class RotatedRows(ScaledFormat):
         super().__init__(dtype)
         self._stage = int(is_mean)
         self._is_adaptive = is_adaptive and bits == 2  # one bit has no code for an entry that wakes
-        self._usual_eighths = ADAPTIVE_EIGHTHS if self._is_adaptive else SGD_EIGHTHS
+        self.usual_eighths = ADAPTIVE_EIGHTHS if self._is_adaptive else SGD_EIGHTHS
         self.bits = bits
         self.nbytes = BLOCK * bits // 8 + 2
 
     def for_means(self) -> "RotatedRows":
         return RotatedRows(self.dtype, self.bits, self._is_adaptive, is_mean=True)
 
-    def _get_tables(self, like: Any) -> Tables:
+    def describe_round(self, scales: EntryScales | None, like: Any) -> Coding:
         if is_tensor(like):
-            return _upload_tables(self.bits, self.dtype, like.device)
-        return _make_tables(self.bits, self.dtype)
+            tables = _upload_tables(self.bits, self.dtype, like.device)
+        else:
+            tables = _make_tables(self.bits, self.dtype)
+        first = 0 if scales is None else 2 * scales.rounds % SIGN_PERIOD
+        tables = tables._replace(flips=tables.flips[first : first + 2])
+        return super().describe_round(scales, like)._replace(tables=tables)
 
-    def get_flips(self, scales: EntryScales | None, like: Any = NO_BYTES) -> Any:
-        """Return the diagonal of D in the round that follows the ``scales``."""
-        rounds = 0 if scales is None else scales.rounds
-        return self._get_tables(like).flips[(2 * rounds + self._stage) % SIGN_PERIOD]
+    def get_flips(self, coding: Coding) -> Any:
+        """Return the diagonal of D."""
+        return coding.tables.flips[self._stage]
 
-    def get_drowned_share(self, scales: EntryScales | None) -> float:
+    def get_drowned_share(self, coding: Coding) -> Any:
         """Return the share of a block's squared norm below which an entry counts as drowned."""
-        is_eager = scales is None or scales.rounds < EAGER_ROUNDS
-        return EAGERLY_DROWNED if is_eager and self._is_adaptive else DROWNED
+        return choose(coding.is_eager, EAGERLY_DROWNED, DROWNED) if self._is_adaptive else DROWNED
 
-    def can_be_spiky(self, scales: EntryScales | None) -> bool:
-        """Return whether the next round may have SPIKY blocks. Their deep sizes would harm SGD."""
-        return self._is_adaptive and is_update(scales)
+    def can_be_spiky(self, coding: Coding) -> Any:
+        """Return whether the round may have SPIKY blocks. Their deep sizes would harm SGD."""
+        return self._is_adaptive and coding.is_update
 
-    def write_rows(
-        self, blocks: Any, rows: Any, rounded: Any, scratch: Any, scales: Any, is_active: Any
-    ) -> None:
-        """Write ``blocks`` to ``rows``. Since no error is kept, ``rounded`` is only scratch."""
-        lib, tables = get_namespace(blocks), self._get_tables(blocks)
-        values = lib.multiply(blocks, self.get_flips(scales, blocks), out=scratch)
-        if scales is not None:
-            values /= _look_up(tables.sizes, scales.entries)
-        largest = measure_rows(values)[:, None].clip(min=MIN_SCALE)
-        values /= largest  # so that no square overflows
-        squares = lib.multiply(values, values, out=rounded)
+    def encode(self, blocks: Any, coding: Coding, is_active: Any = None) -> tuple[Any, None]:
+        lib = get_namespace(blocks)
+        values = blocks * self.get_flips(coding)
+        if coding.entries is not None:
+            values = values / _read_sizes(coding.entries)
+        largest = measure_rows(values).clip(min=MIN_SCALE)
+        values = values / largest  # so that no square overflows
+        squares = values * values
         energies = _add_rows(squares)
+        rotated = _rotate(values, coding.tables.hadamard)
+        fields, magnitudes = view_as(rotated >= -TIE, np.uint8), abs(rotated)
         codes: Any = DENSE
         if self.bits == 2:
             is_sent = values != 0
-            counts = is_sent.sum(1)[:, None]
-            clear_counts = (squares > energies * self.get_drowned_share(scales)).sum(1)[:, None]
+            counts = _count_rows(is_sent)
+            clear_counts = _count_rows(squares > energies * self.get_drowned_share(coding))
             is_spiky = 7 * counts - 16 > 8 * clear_counts  # two more than an eighth are drowned
             is_masked = (counts < BLOCK) | is_spiky
             is_clear = is_sent & (squares >= energies * DROPPED * is_spiky)
-            codes = view_as(is_masked, np.uint8)
-        rotated = _rotate(values, tables.hadamard)
-        fields = view_as(rotated >= -TIE, np.uint8)
-        magnitudes = lib.abs(rotated, out=rotated)
-        if self.bits == 2:
             is_outer = magnitudes > lib.sqrt(energies * OUTER_LEVEL)
-            magnitudes = lib.where(is_outer > is_masked, 3 * magnitudes, magnitudes)
-            fields += 2 * view_as(lib.where(is_masked, is_clear, is_outer), np.uint8)
+            magnitudes = lib.where(is_outer & ~is_masked, 3 * magnitudes, magnitudes)
+            fields = fields + 2 * view_as(lib.where(is_masked, is_clear, is_outer), np.uint8)
+            codes = as_type(is_masked, np.int32)
         products = _add_rows(magnitudes)
-        if self.can_be_spiky(scales):
+        if may_hold(can_be_spiky := self.can_be_spiky(coding)):
+            is_spiky = is_spiky & can_be_spiky
             is_kept = squares > SPIKE
-            squares *= is_kept
-            energies = lib.where(is_spiky, _add_rows(squares), energies)
-            products = lib.where(is_spiky, _add_rows(lib.sqrt(squares, out=squares)), products)
+            kept_squares = squares * is_kept
+            energies = lib.where(is_spiky, _add_rows(kept_squares), energies)
+            products = lib.where(is_spiky, _add_rows(lib.sqrt(kept_squares)), products)
             lower = view_as(lib.where(is_kept, values > 0, is_sent), np.uint8)
             fields = lib.where(is_spiky, lower + 2 * view_as(is_kept, np.uint8), fields)
             codes = lib.where(is_spiky, SPIKY, codes)
-        by_byte = fields.reshape(len(rows), self.nbytes - 2, -1) * tables.places
-        rows[:, :-2] = by_byte.sum(2, dtype=by_byte.dtype)
-        exact = energies / products.clip(min=1) * largest
-        exact *= exact >= MIN_SCALE
-        single = exact if self.dtype == np.float32 else cast(exact, np.float32)
-        scale_bits = clip_integers(view_as(single, np.int32) & MAGNITUDE, 0, INFINITY)
-        view_as(rows, np.int16)[:, -1:] = (scale_bits + 2**16 >> 17 << 2) + codes
+        trailers = _write_scales(energies / products.clip(min=1) * largest) + codes
+        return append_trailers(pack_fields(fields, self.bits), trailers), None
 
-    def _read_levels(self, rows: Any, out: Any) -> tuple[Any, Any]:
-        """Write the values before D, sizes and scales. Return the codes and the scales' bits."""
-        lib, tables = get_namespace(rows), self._get_tables(rows)
-        trailers = cast(view_as(rows, np.int16)[:, -1:], np.int32)
-        codes = trailers & 3
-        indices = rows[:, :-2] + 256 * codes
-        lib.matmul(_look_up(tables.levels, indices), tables.hadamard, out=out)
-        out += OFFSET
-        if self.bits == 2:
-            out *= _look_up(tables.factors, indices)
-        return codes, (trailers & 0xFFFC) << 15
+    def _read_levels(self, rows: Any, coding: Coding) -> Any:
+        """Return the values before D, sizes and scales."""
+        tables = coding.tables
+        indices = rows[..., :-2] + 256 * (read_trailers(rows) & 3)
+        levels = multiply_matrices(_look_up(tables.levels, indices), tables.hadamard) + OFFSET
+        return levels * _look_up(tables.factors, indices) if self.bits == 2 else levels
 
-    def decode(self, rows: Any, blocks: Any, scales: EntryScales | None = None) -> None:
-        _, scale_bits = self._read_levels(rows, blocks)
-        blocks *= self.get_flips(scales, rows)
-        if scales is not None:
-            blocks *= _look_up(self._get_tables(rows).sizes, scales.entries)
-        blocks *= view_as(scale_bits, np.float32)
-
-    def load_update(self, entries: int) -> Loop | None:
-        """Return the compiled loop that updates the sizes, if it serves so many ``entries``."""
-        return load_loop("advance_sizes", entries, self.dtype, compiled.ROTATED_LOADING_ENTRIES)
+    def decode(self, rows: Any, coding: Coding) -> Any:
+        values = self._read_levels(rows, coding) * self.get_flips(coding)
+        if coding.entries is not None:
+            values = values * _read_sizes(coding.entries)
+        return values * view_as(_read_scale_bits(read_trailers(rows)), np.float32)
 
     def are_entries_valid(self, entries: NDArray) -> bool:
         return bool(entries.max(initial=0) <= MAX_EIGHTHS)
 
-    def _update_scales(self, scales: EntryScales, rows: Any) -> tuple[Any, Any]:
+    def get_gain(self, coding: Coding) -> Any:
+        """Return by how many eighths a size falls in an update, if its entry is very small."""
+        return choose(coding.is_eager, 2, 1)
+
+    def update_scales(self, rows: Any, peaks: Any, coding: Coding) -> tuple[Any, Any]:
         """Change each size by its entry's square in the mean, relative to those of its block."""
-        gain = 2 if scales.rounds < EAGER_ROUNDS else 1
-        if not is_tensor(rows) and (loop := self.load_update(BLOCK * len(rows))):
-            entries = np.array(scales.entries)
-            loop(np.ascontiguousarray(rows), gain, self._usual_eighths, entries.reshape(-1))
-            return entries, scales.peaks
-        lib = get_namespace(rows)
-        levels = lib.empty_like(scales.entries, dtype=self._get_tables(rows).sizes.dtype)
-        codes, scale_bits = self._read_levels(rows, levels)
-        exponents, is_spiky = scale_bits >> EXPONENT, codes == SPIKY
+        lib, entries, gain = get_namespace(rows), coding.entries, self.get_gain(coding)
+        levels, trailers = self._read_levels(rows, coding), read_trailers(rows)
+        exponents, is_spiky = _read_scale_bits(trailers) >> EXPONENT, trailers & 3 == SPIKY
         is_active = (levels != 0) & ((exponents > 0) & (exponents < INFINITY >> EXPONENT))
-        squares = cast(lib.round(levels), np.int32)
-        squares *= squares
-        counts = cast(is_active.sum(1), np.int32)[:, None]
-        inverses = (counts << 20) // cast(squares.sum(1), np.int32)[:, None].clip(min=1)
+        whole = as_type(lib.round(levels), np.int32)
+        squares = whole * whole
+        inverses = (_count_rows(is_active) << 20) // _count_rows(squares).clip(min=1)
         ratios = squares * inverses + 2**19 >> 20
         changes = (gain * (1 - ratios)).clip(min=-MAX_CHANGE)
-        changes = lib.where(is_spiky, (1 - squares) * MAX_CHANGE, changes)
-        boosts = changes + scales.entries
+        boosts = lib.where(is_spiky, (1 - squares) * MAX_CHANGE, changes) + entries
         # The largest size stays near 1, or the active entries would drift away from the others.
-        shifts = find_row_maxima(lib.where(is_active, -boosts, -MAX_CHANGE))[:, None]
-        boosts += lib.where(is_spiky, shifts, shifts.clip(min=-gain))
-        is_free = (scales.entries > self._usual_eighths) | is_spiky
+        shifts = find_row_maxima(lib.where(is_active, -boosts, -MAX_CHANGE))
+        boosts = boosts + lib.where(is_spiky | (shifts > -gain), shifts, -gain)
+        is_free = (entries > self.usual_eighths) | is_spiky
         boosts = clip_integers(boosts, 0, MAX_EIGHTHS)
-        boosts = lib.where(is_free, boosts, boosts.clip(max=self._usual_eighths))
-        return lib.where(is_active, boosts, scales.entries), scales.peaks
+        boosts = lib.where(is_free, boosts, boosts.clip(max=self.usual_eighths))
+        return lib.where(is_active, as_type(boosts, np.uint8), entries), peaks

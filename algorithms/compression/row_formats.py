@@ -2,14 +2,23 @@
 
 Unlike a compressor's message they have no header, never leave the device, and accept values that
 are not finite. Those are decoded as not finite.
+
+Encoding and decoding are pure functions, so that ``torch.compile`` can fuse them. What belongs to a
+whole block has the shape ``[m, 1]``.
 """
 
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from offbeat.algorithms.compression.absmax import STEPS
-from offbeat.algorithms.compression.arrays import allocate_like, cast, view_as
+from offbeat.algorithms.compression.arrays import (
+    as_type,
+    find_row_maxima,
+    pack_fields,
+    unpack_fields,
+    view_as,
+)
 from offbeat.core.tensors import get_namespace, is_tensor
 
 # Bit patterns of float32.
@@ -19,11 +28,42 @@ INFINITY = 0x7F800000
 BFLOAT16_NAN = 0x7FC0
 
 
-def borrow_bits(scratch: Any) -> Any:
-    """Return int32 numbers of the shape of ``scratch``, in its memory if they fit exactly."""
-    if scratch.itemsize == 4:
-        return view_as(scratch, np.int32)
-    return allocate_like(scratch, scratch.shape, np.int32)
+class Coding(NamedTuple):
+    """What the rows of some blocks depend on in one round, besides their values.
+
+    In compiled code the flags are tensors, so that one graph serves all rounds. Array code has
+    bools, and skips the work that they rule out.
+
+    Attributes:
+        is_update: Whether this round's mean updates the scales.
+        follows_update: Whether the last round's mean has done so.
+        is_eager: Whether this is one of the first rounds, in which the scales adapt faster.
+        may_be_clipped: Whether the mean is a gradient that may be clipped before it is applied.
+        had_overflow: Whether a mean has overflowed since the errors were written. It is a tensor
+            if only a device knows that.
+        entries: Each entry's byte of the ``EntryScales``, or None for the initial ones.
+        tables: The format's constants, beside the values.
+    """
+
+    is_update: Any = False
+    follows_update: Any = False
+    is_eager: Any = False
+    may_be_clipped: Any = False
+    had_overflow: Any = False
+    entries: Any = None
+    tables: Any = None
+
+
+def may_hold(flag: Any) -> bool:
+    """Return False if the host knows that a ``flag``, which may be a tensor, is false."""
+    return flag is not False
+
+
+def choose(flag: Any, if_true: Any, if_false: Any) -> Any:
+    """Return one of two values, by a ``flag`` that is a bool or a tensor."""
+    if is_tensor(flag):
+        return get_namespace(flag).where(flag, if_true, if_false)
+    return if_true if flag else if_false
 
 
 def clip_integers(numbers: Any, low: int, high: int) -> Any:
@@ -33,18 +73,22 @@ def clip_integers(numbers: Any, low: int, high: int) -> Any:
     return np.minimum(np.maximum(numbers, low), high)
 
 
-def find_row_maxima(blocks: Any) -> Any:
-    """Return the largest of each row of ``blocks [m, block]``."""
-    return blocks.amax(1) if is_tensor(blocks) else blocks.max(1)
+def measure_rows(blocks: Any) -> Any:
+    """Return the largest magnitude in each row of ``blocks``."""
+    return abs(blocks) if blocks.shape[1] == 1 else find_row_maxima(abs(blocks))
 
 
-def measure_rows(blocks: Any, scratch: Any = None) -> Any:
-    """Return the largest magnitude in each row of ``blocks``. It needs no ``scratch``."""
-    if blocks.shape[1] == 1:
-        return abs(blocks[:, 0])
-    if is_tensor(blocks):
-        return get_namespace(blocks).linalg.vector_norm(blocks, np.inf, 1)
-    return find_row_maxima(abs(blocks))
+def read_trailers(rows: Any) -> Any:
+    """Return the number in the last two bytes of each row, as int32."""
+    if is_tensor(rows):
+        return rows[..., -2:-1].int() | rows[..., -1:].int() << 8
+    return rows[..., -2:].view("<u2").astype(np.int32)
+
+
+def append_trailers(data: Any, trailers: Any) -> Any:
+    """Return the rows that have the bytes ``data``, followed by 16 bits of the ``trailers``."""
+    low, high = as_type(trailers & 255, np.uint8), as_type(trailers >> 8 & 255, np.uint8)
+    return get_namespace(data).concatenate([data, low, high], 1)
 
 
 class RowFormat:
@@ -62,24 +106,20 @@ class RowFormat:
         """Return the format in which the owner of a part sends its mean. Its rows are as long."""
         return self
 
-    def encode(self, blocks: Any, rows: Any) -> None:
-        """Write ``blocks [m, block]`` to ``rows [m, nbytes]``, and round them alike in place."""
-        rounded, scratch = (allocate_like(blocks, blocks.shape, self.dtype) for _ in range(2))
-        self.write_rows(blocks, rows, rounded, scratch, None, None)
-        blocks[...] = rounded
+    def encode(self, blocks: Any, coding: Coding, is_active: Any = None) -> tuple[Any, Any]:
+        """Return the rows ``[m, nbytes]`` of ``blocks [m, block]``, and the values that they have.
 
-    def write_rows(
-        self, blocks: Any, rows: Any, rounded: Any, scratch: Any, scales: Any, is_active: Any
-    ) -> None:
-        """Write ``blocks [m, block]`` to ``rows [m, nbytes]``, and their values to ``rounded``.
-
-        ``scratch`` is like ``blocks``. Only a ``ScaledFormat`` is given the last two arguments.
+        Only ``ScaledRows`` use ``is_active``. The values are None if no error is fed back.
         """
-        view_as(rows, self.dtype)[...] = rounded[...] = blocks
+        return view_as(blocks, np.uint8), blocks
 
-    def decode(self, rows: Any, blocks: Any, scales: Any = None) -> None:
-        """Write the values of ``rows [m, nbytes]`` to ``blocks [m, block]``."""
-        blocks[...] = view_as(rows, self.dtype)
+    def decode(self, rows: Any, coding: Coding) -> Any:
+        """Return the values ``[..., m, block]`` of ``rows [..., m, nbytes]``."""
+        return view_as(rows, self.dtype)
+
+    def drop_stale_errors(self, errors: Any, coding: Coding) -> Any:
+        """Return the ``errors`` of the last round that still apply."""
+        return errors
 
     def has_overflow(self, rows: Any) -> Any:
         """Return whether a value of ``rows`` is not finite, as a boolean on their device."""
@@ -95,29 +135,19 @@ class BFloat16Rows(RowFormat):
         super().__init__(dtype)
         self.nbytes = 2
 
-    def write_rows(
-        self, blocks: Any, rows: Any, rounded: Any, scratch: Any, scales: Any, is_active: Any
-    ) -> None:
-        upper = view_as(rows, np.int16)
+    def encode(self, blocks: Any, coding: Coding, is_active: Any = None) -> tuple[Any, Any]:
         if is_tensor(blocks):
-            upper[...] = view_as(blocks.float().bfloat16(), np.int16)
+            upper: Any = blocks.float().bfloat16()
         else:
-            bits = blocks.astype(np.float32, copy=False).view(np.int32)
-            carried = np.right_shift(bits, 16, out=borrow_bits(rounded))
-            carried &= 1
-            carried += bits
-            carried += 0x7FFF
-            carried >>= 16
-            upper[...] = carried
+            bits = as_type(blocks, np.float32).view(np.int32)
+            upper = ((bits >> 16 & 1) + bits + 0x7FFF >> 16).astype(np.int16)
             upper[np.isnan(blocks)] = BFLOAT16_NAN  # the carry can turn a NaN into zero
-        self.decode(rows, rounded, scales)
+        rows = view_as(upper, np.uint8)
+        return rows, self.decode(rows, coding)
 
-    def decode(self, rows: Any, blocks: Any, scales: Any = None) -> None:
-        bits = borrow_bits(blocks)
-        bits[...] = view_as(rows, np.int16)
-        bits <<= 16
-        if blocks.itemsize != 4:
-            blocks[...] = view_as(bits, np.float32)
+    def decode(self, rows: Any, coding: Coding) -> Any:
+        bits = as_type(view_as(rows, np.int16), np.int32) << 16
+        return as_type(view_as(bits, np.float32), self.dtype)
 
     def has_overflow(self, rows: Any) -> Any:
         return (view_as(rows, np.int16) & MAGNITUDE >> 16).max() >= INFINITY >> 16
@@ -139,22 +169,14 @@ class IntegerRows(RowFormat):
         self.nbytes = block * bits // 8 + 2
         self.top_level = STEPS[bits]
 
-    def write_rows(
-        self, blocks: Any, rows: Any, rounded: Any, scratch: Any, scales: Any, is_active: Any
-    ) -> None:
-        steps = self._choose_steps(self._find_magnitudes(blocks, rounded), 16)
-        view_as(rows, np.int16)[:, -1] = steps >> 16
-        levels = self._round_levels(blocks, steps[:, None], rounded)
-        if self.bits == 4:
-            levels += 8
-        self._write_codes(view_as(levels, np.uint8), rows)
+    def encode(self, blocks: Any, coding: Coding, is_active: Any = None) -> tuple[Any, Any]:
+        steps = self._choose_steps(self._find_magnitudes(blocks), 16)
+        codes, rounded = self._round_levels(blocks, steps, 8 if self.bits == 4 else 0)
+        return append_trailers(pack_fields(codes, self.bits), steps >> 16), rounded
 
-    def decode(self, rows: Any, blocks: Any, scales: Any = None) -> None:
-        steps = view_as(self.read_steps(rows)[:, None], np.float32)
+    def decode(self, rows: Any, coding: Coding) -> Any:
         levels = view_as(self.read_codes(rows), np.int8)
-        if self.bits == 4:
-            levels -= 8
-        get_namespace(rows).multiply(steps, levels, out=blocks)
+        return self._scale_levels(levels - 8 if self.bits == 4 else levels, self.read_steps(rows))
 
     def has_overflow(self, rows: Any) -> Any:
         largest = (self.read_steps(rows) & MAGNITUDE).max().reshape(1)
@@ -162,28 +184,15 @@ class IntegerRows(RowFormat):
 
     def read_steps(self, rows: Any) -> Any:
         """Return the bits of each row's step as a float32, in int32."""
-        return cast(view_as(rows, np.int16)[:, -1], np.int32) << 16
+        return read_trailers(rows) << 16
 
     def read_codes(self, rows: Any) -> Any:
-        """Return each entry's bits as uint8 ``[m, block]``. Those of 8 are a view of ``rows``."""
-        if self.bits == 8:
-            return rows[:, :-2]
-        pairs = cast(rows[:, :-2], np.int16)
-        pairs |= pairs * 16
-        pairs &= 0x0F0F
-        return view_as(pairs, np.uint8)
+        """Return each entry's bits as uint8 ``[m, block]``."""
+        return unpack_fields(rows[..., :-2], self.bits)
 
-    def _write_codes(self, codes: Any, rows: Any) -> None:
-        if self.bits == 4:
-            codes = view_as(codes, np.int16)
-            codes |= codes >> 4
-        view_as(rows, np.int8)[:, :-2] = codes if self.bits == 4 else view_as(codes, np.int8)
-
-    def _find_magnitudes(self, blocks: Any, scratch: Any) -> Any:
+    def _find_magnitudes(self, blocks: Any) -> Any:
         """Return the bits of ``abs(blocks)``. They have its order, with a NaN beyond infinity."""
-        single = blocks if self.dtype == np.float32 else cast(blocks, np.float32)
-        lib = get_namespace(blocks)
-        return lib.bitwise_and(view_as(single, np.int32), MAGNITUDE, out=borrow_bits(scratch))
+        return view_as(as_type(blocks, np.float32), np.int32) & MAGNITUDE
 
     def _choose_steps(self, magnitudes: Any, dropped: int) -> Any:
         """Return the bits of each block's step, rounded up so that ``dropped`` of them are zero."""
@@ -191,11 +200,13 @@ class IntegerRows(RowFormat):
         exact = view_as(largest * (1 / self.top_level), np.int32) & MAGNITUDE
         return (clip_integers(exact, SMALLEST_NORMAL, INFINITY) + (2**dropped - 1)) & -(2**dropped)
 
-    def _round_levels(self, blocks: Any, steps: Any, rounded: Any) -> Any:
-        """Return the levels as int8 and write their values, given the bits of the ``steps``."""
-        lib = get_namespace(blocks)
+    def _round_levels(self, blocks: Any, steps: Any, offset: int) -> tuple[Any, Any]:
+        """Return the levels plus ``offset`` as uint8 and their values, given the steps' bits."""
         steps = view_as(steps, np.float32)
-        lib.divide(blocks, steps, out=rounded)
-        levels = cast((lib.round if is_tensor(blocks) else np.rint)(rounded, out=rounded), np.int8)
-        rounded *= steps
-        return levels
+        levels = blocks / steps
+        levels = levels.round() if is_tensor(levels) else np.rint(levels)
+        return view_as(as_type(levels, np.int8), np.uint8) + offset, levels * steps
+
+    def _scale_levels(self, levels: Any, steps: Any) -> Any:
+        """Return int8 ``levels`` times the steps with these bits."""
+        return as_type(view_as(steps, np.float32) * levels, self.dtype)

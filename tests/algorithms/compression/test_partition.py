@@ -11,6 +11,7 @@ from quantised_reference import PlainMean, run_round
 import offbeat
 from offbeat.algorithms.compression import COMPRESSORS
 from offbeat.algorithms.compression.partition import HOST_PIECE, Partition, PartReducer
+from offbeat.algorithms.compression.row_formats import Coding
 from offbeat.core.tensors import to_numpy
 
 EACH_COMPRESSOR = pytest.mark.parametrize("compressor", ["int8", "int4", "bf16"])
@@ -217,21 +218,14 @@ def test_a_round_allocates_little_besides_its_errors():
 
 
 @pytest.mark.parametrize("name", ["bf16", "int8", "int4"])
-def test_a_format_rounds_blocks_in_place_as_it_decodes_them(name):
+def test_a_format_rounds_blocks_as_it_decodes_them(name):
     partition = Partition(COMPRESSORS.parse(name), [130, 7], np.dtype("f4"), 1)
     values = np.sin(np.arange(137, dtype="f4"))
-    blocks = partition.split_blocks(values.copy())
-    rows, decoded = (
-        np.empty((len(blocks), partition.format.nbytes), np.uint8),
-        np.empty_like(blocks),
-    )
-    partition.format.encode(blocks, rows)
-    partition.format.decode(rows, decoded)
-    np.testing.assert_array_equal(blocks, decoded)
+    rows, rounded = partition.format.encode(partition.split_blocks(values), Coding())
+    np.testing.assert_array_equal(rounded, partition.format.decode(rows, Coding()))
     reducer = PartReducer(partition, 0)
-    np.testing.assert_array_equal(
-        partition.join_blocks(blocks), reducer.decode(reducer.encode(values))
-    )
+    mean = reducer.decode(reducer.encode(values))
+    np.testing.assert_array_equal(rounded, partition.split_blocks(mean))
 
 
 @pytest.mark.parametrize(
