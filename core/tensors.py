@@ -1,7 +1,8 @@
 """Helpers for values that may be NumPy arrays or torch tensors, and copies to and from a device.
 
-Copies to and from a CUDA GPU go through pinned host memory, unless they are large: torch rounds
-each pinned block up to a power of two, and keeps it for reuse until the process ends.
+Copies to and from a CUDA GPU go through pinned host memory, a large one in several pieces: torch
+rounds each pinned block up to a power of two, and keeps it for reuse until the process ends.
+A large copy that can overlap the caller's kernels has a stream of its own.
 The device "cpu:0" runs the same code as a GPU would, without one.
 """
 
@@ -11,7 +12,8 @@ import math
 import sys
 import threading
 import warnings
-from collections.abc import Callable, Iterable, Sequence
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import cache
 from types import ModuleType
@@ -31,6 +33,9 @@ if TYPE_CHECKING:
 BLOCK = 8192  # entries; BLAS would use threads for a longer dot product, which is slower here
 PIECE = 2**15  # entries per piece, so that temporaries stay in the CPU cache
 MAX_PINNED_BYTES = 2**27  # of a temporary block
+PINNED_BLOCKS = 2  # of that size, which one transfer fills before it waits
+MAX_PARKED_BYTES = 2**31  # of a whole vector that waits in pinned memory
+OVERLAPPED_BYTES = 2**20  # a smaller copy takes less time than changing the stream does
 DEVICE_PIECES = 8  # of a vector, so that their temporaries stay below half of it
 MAX_DEVICE_PIECE = 2**24  # entries; a GPU needs far longer for them than for a kernel's launch
 
@@ -136,13 +141,124 @@ def to_device(x: NDArray, device: Any) -> torch.Tensor:
             host = torch.from_numpy(x)
     if device.type != "cuda":  # only CUDA keeps the source of an unfinished copy alive
         return host.to(device)
-    if host.nbytes > MAX_PINNED_BYTES and not host.is_pinned():
-        return host.to(device)
-    return host.pin_memory().to(device, non_blocking=True)  # pinned memory is not copied again
+    if host.nbytes < OVERLAPPED_BYTES:  # memory that is pinned already is not copied again
+        return host.pin_memory().to(device, non_blocking=True)
+    current, stream = torch.cuda.current_stream(device), _get_copy_stream(device)
+    with torch.cuda.stream(stream):
+        tensor = torch.empty(host.shape, dtype=host.dtype, device=device)
+        copy_in_pieces(tensor, host)
+    current.wait_stream(stream)
+    tensor.record_stream(current)
+    return tensor
 
 
-def _suits_pinned_memory(x: object) -> bool:
-    return is_tensor(x) and x.device.type == "cuda" and x.nbytes <= MAX_PINNED_BYTES
+def upload_tensor(tensor: torch.Tensor, device: torch.device) -> torch.Tensor:
+    """Return ``tensor.to(device)``, through pinned memory if that leaves the host for a GPU."""
+    if not (tensor.is_cpu and device.type == "cuda" and tensor.itemsize >= 4):
+        return tensor.to(device)
+    if tensor.is_pinned():  # on the caller's stream, which may still be writing to it
+        return tensor.to(device, non_blocking=True)
+    return to_device(tensor.detach().numpy(), device)
+
+
+def park_on_host(vector: torch.Tensor) -> torch.Tensor:
+    """Return a GPU's vector on the host, for ``upload_tensor``. It may not have arrived yet."""
+    if not vector.is_cuda or vector.nbytes > MAX_PARKED_BYTES:
+        return _download_whole(vector)
+    return allocate_host(len(vector), vector.dtype, vector.device).copy_(vector, non_blocking=True)
+
+
+def _split_pinned(tensor: torch.Tensor) -> Sequence[torch.Tensor]:
+    """Return a tensor in pieces that each fit into a pinned block."""
+    if tensor.nbytes <= MAX_PINNED_BYTES:
+        return [tensor]
+    return tensor.reshape(-1).split(MAX_PINNED_BYTES // tensor.itemsize)
+
+
+class Download:
+    """Arrays, or tensors of one device, that are on their way to the host.
+
+    Args:
+        values: They must not change before ``wait``, unless the copy is on the caller's stream.
+        is_overlapped: Whether the caller gives the device more work before it waits.
+    """
+
+    def __init__(self, values: Sequence[Any], is_overlapped: bool = False) -> None:
+        self._values = values
+        self._event: torch.cuda.Event | None = None
+        if not all(is_tensor(x) and x.is_cuda and x.nbytes <= MAX_PINNED_BYTES for x in values):
+            return
+        cuda, device = sys.modules["torch"].cuda, values[0].device
+        stream = cuda.current_stream(device)
+        is_beside = is_overlapped and sum(x.nbytes for x in values) >= OVERLAPPED_BYTES
+        if is_beside:
+            current, stream = stream, _get_copy_stream(device)
+            stream.wait_stream(current)
+        self._values = [allocate_host(x.shape, x.dtype, device) for x in values]
+        with cuda.stream(stream) if is_beside else nullcontext():
+            for copy, x in zip(self._values, values, strict=True):
+                copy.copy_(x, non_blocking=True)
+                if is_beside:
+                    x.record_stream(stream)
+        self._event = cuda.Event()
+        self._event.record(stream)
+
+    def wait_for_tensors(self) -> Sequence[Any]:
+        """Wait for the copies, but not for what was queued after them, and return them."""
+        if self._event is not None:
+            self._event.synchronize()
+            self._event = None
+        self._values = [_download_whole(x) if is_tensor(x) else x for x in self._values]
+        return self._values
+
+    def wait(self) -> list[NDArray]:
+        """Like ``wait_for_tensors``, but return arrays. Host memory is not copied."""
+        return [x.numpy() if is_tensor(x) else x for x in self.wait_for_tensors()]
+
+
+def _download_whole(tensor: torch.Tensor) -> torch.Tensor:
+    if not tensor.is_cuda:
+        return tensor.cpu()
+    host: torch.Tensor = tensor.new_empty(tensor.shape, device="cpu")
+    copy_in_pieces(host, tensor)
+    return host
+
+
+def copy_in_pieces(target: torch.Tensor, source: torch.Tensor) -> None:
+    """Copy to a contiguous ``target``, through pinned memory if only one of them is on a GPU."""
+    if source.is_cuda and target.is_cpu:
+        copies = iter_downloads(_split_pinned(source))
+        for piece, copy in zip(_split_pinned(target), copies, strict=True):
+            piece.copy_(copy)
+    elif source.is_cpu and target.is_cuda:
+        for piece, values in zip(_split_pinned(target), _split_pinned(source), strict=True):
+            piece.copy_(values.pin_memory(), non_blocking=True)
+    else:
+        target.copy_(source)
+
+
+def iter_downloads(tensors: Iterable[torch.Tensor]) -> Iterator[torch.Tensor]:
+    """Yield each tensor on the host. It waits once for as many as fit into ``PINNED_BLOCKS``."""
+    started: deque[Download] = deque()
+    nbytes = 0
+
+    def finish_all() -> Iterator[torch.Tensor]:
+        if started:
+            started[-1].wait_for_tensors()  # the stream has then passed the earlier ones
+        while started:
+            yield started.popleft().wait_for_tensors()[0]
+
+    for tensor in tensors:
+        if nbytes + tensor.nbytes > PINNED_BLOCKS * MAX_PINNED_BYTES:
+            yield from finish_all()
+            nbytes = 0
+        started.append(Download([tensor]))
+        nbytes += tensor.nbytes
+        if not tensor.is_cuda or tensor.nbytes > MAX_PINNED_BYTES:  # it still holds the tensor
+            yield from finish_all()
+            nbytes = 0
+        del tensor
+    yield from finish_all()
 
 
 def to_numpy(x: Array) -> NDArray:
@@ -150,21 +266,12 @@ def to_numpy(x: Array) -> NDArray:
     if not is_tensor(x):
         array: NDArray = x
         return array
-    if _suits_pinned_memory(x):
-        return to_numpy_together(x)[0]
-    array = x.cpu().numpy()
-    return array
+    return x.numpy() if x.is_cpu else Download([x]).wait()[0]
 
 
 def to_numpy_together(*values: Any) -> list[NDArray]:
     """Return ``to_numpy`` of arrays, or of tensors on one device, for which it waits only once."""
-    if not all(map(_suits_pinned_memory, values)):
-        return [to_numpy(x) for x in values]
-    copies = [allocate_host(x.shape, x.dtype, x.device) for x in values]
-    for copy, x in zip(copies, values, strict=True):
-        copy.copy_(x, non_blocking=True)
-    sys.modules["torch"].cuda.current_stream(values[0].device).synchronize()
-    return [copy.numpy() for copy in copies]
+    return Download(values).wait()
 
 
 def copy_tensors(pairs: Iterable[tuple[torch.Tensor, torch.Tensor]]) -> None:
@@ -184,6 +291,22 @@ def copy_tensors(pairs: Iterable[tuple[torch.Tensor, torch.Tensor]]) -> None:
         torch._foreach_copy_([target for target, _ in group], [source for _, source in group])
 
 
+def apply_to_each(method: str, tensors: Sequence[torch.Tensor], *arguments: Any) -> None:
+    """Call a ``method`` such as "add_" on each tensor. A CUDA GPU takes all of them in one call.
+
+    An argument is a number, or a list with an item for each tensor.
+    """
+    lists = [one for one in (tensors, *arguments) if isinstance(one, Sequence)]
+    operands = [item for items in lists for item in items if is_tensor(item)]
+    if operands and all(one.is_cuda and not one.is_sparse for one in operands):
+        getattr(sys.modules["torch"], f"_foreach_{method}")(list(tensors), *arguments)
+        return
+    for index, tensor in enumerate(tensors):
+        getattr(tensor, method)(
+            *(one[index] if isinstance(one, list) else one for one in arguments)
+        )
+
+
 def cache_device_constants[T](make: Callable[..., T]) -> Callable[..., T]:
     """Cache the tensors that ``make`` returns in each thread, which may have its own stream."""
     own = threading.local()
@@ -195,6 +318,12 @@ def cache_device_constants[T](make: Callable[..., T]) -> Callable[..., T]:
         return known[arguments]
 
     return load
+
+
+@cache_device_constants
+def _get_copy_stream(device: torch.device) -> torch.cuda.Stream:
+    stream: torch.cuda.Stream = sys.modules["torch"].cuda.Stream(device)
+    return stream
 
 
 def choose_device_piece(size: int, smallest: int) -> int:

@@ -30,7 +30,7 @@ SHARED = {
     "workers.work": "balanced batching compressed configured contract costless device_state epochs "
     "mean_optimizer steps torch_steps wrapper",
     "workers.work.optimizers": "builtin contract custom factories moments momentum trial_steps "
-    "master_weights pending_sample short_steps step_length torch_optim torch_state",
+    "master_weights short_steps step_length torch_optim torch_state",
 }
 PAPERS = {
     f"offbeat.{package}.{path.stem}"

@@ -16,20 +16,25 @@ spans. Each span holds the scales m of its blocks, followed by their integers.
 import struct
 from collections import deque
 from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any, Literal, cast
 
 import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.compression.arrays import (
-    add_values,
     allocate_like,
-    cast,
+    as_type,
     choose_piece_size,
     make_operand,
+    move_like,
+    pack_fields,
+    unpack_fields,
     view_as,
 )
+from offbeat.algorithms.compression.block_messages import BlockCode, BlockMessage
 from offbeat.algorithms.compression.coding import BitReader, packed_size
 from offbeat.algorithms.compression.compiled import (
     MAX_BLOCK,
@@ -55,6 +60,7 @@ from offbeat.algorithms.compression.contract import (
 )
 from offbeat.core.array_types import Array
 from offbeat.core.errors import PeerError
+from offbeat.core.fused import is_fusing_forced
 from offbeat.core.registry import PositiveInt
 from offbeat.core.state import is_offbeat_class
 from offbeat.core.tensors import (
@@ -102,6 +108,11 @@ def _suits_kernels(block: int) -> bool:
     return block % 2 == 0 and block <= MAX_BLOCK
 
 
+def _suits_blocks(like: Array, d: int) -> bool:
+    """Return whether one row is coded as a ``BlockMessage``, which is slower for a short array."""
+    return is_tensor(like) or d > SPAN or is_fusing_forced()
+
+
 def _count_bytes(d: int, dtype: np.dtype, bits: int, block: int) -> int:
     """Return the size in bytes of the spans for ``d`` entries."""
     return int(-(-d // block) * dtype.itemsize + packed_size(d, bits))
@@ -113,6 +124,52 @@ def _read_settings(source: BitReader) -> tuple[int, int]:
     if bits not in STEPS or not block:
         raise PeerError(f"A frame has invalid absmax settings: {bits} bits, blocks of {block}.")
     return bits, block
+
+
+def _quantise_blocks(blocks: Any, top_level: Any) -> tuple[Any, Any]:
+    """Return the int8 levels of ``blocks [..., block]``, and their scales ``[..., 1]``."""
+    lib = get_namespace(blocks)
+    most = lib.amax(abs(blocks), -1)[..., None]
+    scaled = blocks / lib.where(most != 0, most, 1) * top_level
+    return as_type(lib.round(scaled), np.int8), most
+
+
+def _scale_levels(levels: Any, most: Any, top_level: Any) -> Any:
+    """Invert ``_quantise_blocks``. It divides first, since a denormal scale would underflow."""
+    divisor = top_level if is_tensor(top_level) else make_operand(most, top_level)
+    return as_type(levels, dtype_of(most)) / divisor * most
+
+
+@dataclass(frozen=True)
+class LevelCode(BlockCode):
+    """The levels of one row in two's complement. Of two in a byte, the first is the lower half."""
+
+    def get_constants(self, key: Any) -> float:
+        return float(STEPS[self.bits])  # as an argument, a compiler cannot multiply by its inverse
+
+    def encode(self, blocks: Any, constants: Any) -> tuple[Any, Any]:
+        levels, most = _quantise_blocks(blocks, constants)
+        return pack_fields(view_as(levels, np.uint8) & 2**self.bits - 1, self.bits), most
+
+    def decode(self, codes: Any, scales: Any, constants: Any) -> Any:
+        return _scale_levels(_read_levels(codes, self.bits), scales, constants)
+
+    def make_message(self, d: int, codes: NDArray, scales: NDArray, seed: bytes) -> "Steps":
+        flat = codes.reshape(-1).view(np.int8)[: packed_size(d, self.bits)]
+        if self.bits == 4:
+            return Nibbles(d, flat, scales, self.block)
+        return Steps(flat[None], scales[None], self.bits, self.block)
+
+
+def _read_levels(codes: Any, bits: int) -> Any:
+    """Return the levels in the bytes of a ``LevelCode``, as int8."""
+    fields = view_as(unpack_fields(codes, bits), np.int8)
+    return (fields ^ 8) - 8 if bits == 4 else fields
+
+
+def _choose_code(bits: int, block: int, d: int) -> LevelCode | None:
+    """Return the code of a row, unless a block would end within a byte or dwarf the row."""
+    return LevelCode(block, bits) if not block % 2 and block <= max(d, MAX_BLOCK) else None
 
 
 @codec(19)  # the retired codec 18 stored all scales before the first integer
@@ -127,14 +184,41 @@ class Steps(Coded):
         self.block = block
 
     def _rows(self, out: NDArray | None = None) -> NDArray:
-        out = np.empty((self.n, self.d), self.dtype) if out is None else out
-        if not self._decode_compiled(out, None):
-            self._multiply_out(self.steps, self.most, out)
+        return self._write_rows(np.empty((self.n, self.d), self.dtype) if out is None else out)
+
+    def _rows_on_device(self, device: "torch.device") -> "torch.Tensor":
+        return self._write_rows(to_device(self.most[:, :0], device).new_empty(self.n, self.d))
+
+    def _write_rows(self, out: Any) -> Any:
+        if self._decode_compiled(out, None):
+            return out
+        if (blocks := self._as_blocks(out)) is not None:
+            return blocks.write_values(out[0])[None]
+        steps, most = move_like(out, self.steps), move_like(out, self.most)
+        for rows, entries, columns, width in _iter_blocks(out, self.block):
+            levels = steps[rows, entries].reshape(len(out[rows]), -1, width)
+            values = _scale_levels(levels, most[rows, columns, None], STEPS[self.bits])
+            out[rows, entries] = values.reshape(len(values), -1)
         return out
 
     def _add_rows(self, rows: Array, scale: float) -> None:
-        if not self._decode_compiled(rows, scale):
+        if self._decode_compiled(rows, scale):
+            return
+        if (blocks := self._as_blocks(rows)) is not None:
+            blocks.add_values(rows[0], scale)
+        else:
             super()._add_rows(rows, scale)
+
+    def _as_blocks(self, like: Array) -> BlockMessage | None:
+        if self.n > 1 or not _suits_blocks(like, self.d):
+            return None
+        if (code := _choose_code(self.bits, self.block, self.d)) is None:
+            return None
+        codes, per_byte = self._get_codes()
+        data = codes[0].view(np.uint8)
+        if per_byte * self.bits < 8:
+            data = pack_fields(np.pad(data, (0, self.d % 2)) & 15, 4)
+        return BlockMessage.place(code, self.d, data, self.most[0], self.most[0, :0], like)
 
     def _get_codes(self) -> tuple[NDArray, int]:
         """Return the bytes of each row's levels, and how many levels a byte has."""
@@ -152,22 +236,6 @@ class Steps(Coded):
             row_bytes = np.ascontiguousarray(row_codes).view(np.uint8)
             decode(row_bytes, most, *layout, row, scale or 0.0, scale is not None)
         return True
-
-    def _rows_on_device(self, device: "torch.device") -> "torch.Tensor":
-        most = to_device(self.most, device)
-        out = most.new_empty(self.n, self.d)
-        self._multiply_out(to_device(self.steps, device), most, out)
-        return out
-
-    def _multiply_out(self, steps: Array, most: Array, out: Array) -> None:
-        """Write the values of these levels and scales to ``out [n, d]``, where they all are."""
-        divisor = make_operand(out, STEPS[self.bits])
-        for rows, entries, blocks, width in _iter_blocks(out, self.block):
-            part = out[rows, entries]
-            part[...] = steps[rows, entries]  # type: ignore[assignment]
-            part /= divisor  # divide first, since dividing a denormal scale would underflow
-            part = part.reshape(len(part), -1, width)  # splitting an axis never copies
-            part *= most[rows, blocks, None]
 
     def is_finite(self) -> bool:
         return is_finite(self.most)
@@ -213,47 +281,11 @@ class Nibbles(Steps):
     @cached_property
     def steps(self) -> NDArray[np.int8]:  # type: ignore[override]
         """The levels ``[1, d]``."""
-        return _unpack_nibbles(self._codes)[None, : self.d] >> 4
+        levels: NDArray[np.int8] = _read_levels(self._codes.view(np.uint8), 4)[None, : self.d]
+        return levels
 
     def _get_codes(self) -> tuple[NDArray, int]:
         return self._codes[None], 2
-
-    def _iter_values(self, like: Any) -> Iterator[tuple[slice, Any]]:
-        """Yield the entries and the values of one piece after another, where ``like [1, d]`` is."""
-        codes, most = (
-            to_device(one, like.device) if is_tensor(like) else one
-            for one in (self._codes, self.most[0])
-        )
-        divisor = make_operand(like, 16 * STEPS[4])
-        for _, entries, blocks, width in _iter_blocks(like, self.block):
-            levels = _unpack_nibbles(codes[_find_bytes(entries)])[: entries.stop - entries.start]
-            part = cast(levels, self.dtype).reshape(-1, width)
-            part /= divisor
-            part *= most[blocks, None]
-            yield entries, part.reshape(-1)
-
-    def _iter_row(self, like: Array) -> Iterator[tuple[slice, Any]]:
-        return self._iter_values(like[None])
-
-    def is_finite(self) -> bool:
-        return is_finite(self.most)
-
-    def _write_rows(self, out: Any) -> Any:
-        if not self._decode_compiled(out, None):
-            for entries, values in self._iter_values(out):
-                out[0, entries] = values
-        return out
-
-    def _rows(self, out: NDArray | None = None) -> NDArray:
-        return self._write_rows(np.empty((1, self.d), self.dtype) if out is None else out)
-
-    def _rows_on_device(self, device: "torch.device") -> "torch.Tensor":
-        return self._write_rows(to_device(self.most[:, :0], device).new_empty(1, self.d))
-
-    def _add_rows(self, rows: Array, scale: float) -> None:
-        if not self._decode_compiled(rows, scale):
-            for entries, values in self._iter_values(rows):
-                add_values(rows[0, entries], values, scale)
 
     def _encode_spans(self, row: int) -> Iterator[bytes | memoryview]:
         for entries, blocks in _iter_spans(self.d, self.block):
@@ -263,15 +295,6 @@ class Nibbles(Steps):
 
 def _find_bytes(entries: slice) -> slice:
     return slice(entries.start // 2, (entries.stop + 1) // 2)
-
-
-def _unpack_nibbles(codes: Any) -> Any:
-    """Return 16 times the levels in these bytes, as int8. That needs no extension of the sign."""
-    pairs = cast(view_as(codes, np.uint8), np.int16)
-    pairs |= pairs * 16
-    pairs &= 0x0F0F
-    pairs *= 16
-    return view_as(pairs, np.int8)
 
 
 def _read_nibbles(source: BitReader, d: int, dtype: np.dtype, block: int) -> Nibbles:
@@ -357,8 +380,12 @@ class Absmax(Compressor):
         vectors = [x[0]] if h is None else [x[0], h[0]]
         if _suits_kernels(self.block) and (kernels := find_kernels("levels", *vectors)):
             return self._quantise_compiled(kernels, x, h)
-        if len(x) == 1 and self._stays_packed(x[0]):
-            return self._compress_to_nibbles(x[0], None if h is None else h[0])
+        d = x.shape[1]
+        if len(x) == 1 and _suits_blocks(x, d) and _choose_code(self.bits, self.block, d):
+            with suppress(NotFinite):
+                message = self._compress_to_blocks(x[0], None if h is None else h[0], None)
+                return cast(Steps, message.to_host())
+            return None
         return self._compress_to_steps(x if h is None else x - h)
 
     def _quantise_compiled(self, kernels: Kernels, x: NDArray, h: NDArray | None) -> Steps | None:
@@ -377,48 +404,21 @@ class Absmax(Compressor):
 
     def _compress_to_steps(self, x: Array) -> Steps:
         n, d = x.shape
-        lib = get_namespace(x)
         steps = allocate_like(x, (n, d), np.int8)
         most = allocate_like(x, (n, -(-d // self.block)), dtype_of(x))
         for rows, entries, blocks, width in _iter_blocks(x, self.block):
             part = x[rows, entries]
-            part = part.reshape(len(part), -1, width)
-            m = abs(lib.maximum(lib.amax(part, -1), -lib.amin(part, -1)))  # never -0
-            most[rows, blocks] = m
-            scaled = part / lib.where(m != 0, m, 1)[..., None]
-            scaled *= STEPS[self.bits]
-            steps[rows, entries] = lib.round(scaled, out=scaled).reshape(len(part), -1)
+            levels, scales = _quantise_blocks(part.reshape(len(part), -1, width), STEPS[self.bits])
+            steps[rows, entries], most[rows, blocks] = levels.reshape(len(part), -1), scales[..., 0]
         steps, most = to_numpy_together(steps, most)
         return Steps(steps, most, self.bits, self.block)
 
-    def _stays_packed(self, x: Array) -> bool:
-        return self.bits == 4 and not self.block % 2 and (is_tensor(x) or len(x) > SPAN)
+    def _find_block_code(self, d: int) -> LevelCode | None:
+        return _choose_code(self.bits, self.block, d) if is_offbeat_class(type(self)) else None
 
-    def _compress_to_nibbles(self, x: Any, h: Any) -> Nibbles:
-        """Compress ``x [d]``, or its difference from ``h``, in pieces that stay in the cache."""
-        lib, d = get_namespace(x), len(x)
-        codes = allocate_like(x, [(d + 1) // 2], np.int8)
-        most = allocate_like(x, [-(-d // self.block)], dtype_of(x))
-        longest = min(d, max(choose_piece_size(x), 2 * self.block))
-        scratch = allocate_like(x, [1 if h is None else 2, longest], dtype_of(x))
-        for _, entries, blocks, width in _iter_blocks(x[None], self.block):
-            part, length = x[entries], entries.stop - entries.start
-            if h is not None:
-                part = lib.subtract(part, h[entries], out=scratch[1, :length])
-            scaled = lib.abs(part, out=scratch[0, :length]).reshape(-1, width)
-            part = part.reshape(-1, width)
-            m = lib.amax(scaled, 1)
-            most[blocks] = m
-            lib.divide(part, lib.where(m != 0, m, 1)[:, None], out=scaled)
-            scaled *= STEPS[4]
-            lib.round(scaled, out=scaled)
-            levels = cast(scaled, np.int8).reshape(-1)
-            if len(levels) % 2:
-                levels = lib.concatenate([levels, 0 * levels[:1]])
-            pairs = view_as(levels, np.int16) & 0x0F0F
-            codes[_find_bytes(entries)] = pairs | pairs >> 4
-        codes, most = to_numpy_together(codes, most)
-        return Nibbles(d, codes, most, self.block)
+    def _compress_to_blocks(self, x: Array, h: Array | None, rng: object) -> BlockMessage:
+        code = LevelCode(self.block, self.bits)
+        return BlockMessage.compress(code, x, h, np.empty(0, dtype_of(x)))
 
 
 class Rounding(Message):

@@ -9,6 +9,7 @@ from numpy.typing import DTypeLike, NDArray
 
 from offbeat.algorithms.compression.coding import CHUNK
 from offbeat.core.array_types import Array
+from offbeat.core.fused import is_being_fused
 from offbeat.core.tensors import (
     choose_device_piece,
     dtype_of,
@@ -22,6 +23,7 @@ if TYPE_CHECKING:
     import torch
 
 DEVICE_CHUNK = 2**22  # the fewest entries that a device processes at a time
+MAX_ERROR_RATIO = 1.05  # of a fused encoder's squared error, to that of the array code
 
 
 def pieces(n: int, d: int, size: int = CHUNK) -> Iterator[tuple[slice, slice]]:
@@ -33,9 +35,9 @@ def pieces(n: int, d: int, size: int = CHUNK) -> Iterator[tuple[slice, slice]]:
             yield slice(i, i + rows), slice(j, j + columns)
 
 
-def choose_piece_size(x: Array) -> int:
-    """Return how many entries of ``x`` to process at a time."""
-    return choose_device_piece(x.numel(), DEVICE_CHUNK) if is_tensor(x) else CHUNK
+def choose_piece_size(x: Array, entries: int = 0) -> int:
+    """Return how many entries of ``x`` to process at a time, or of so many beside it."""
+    return choose_device_piece(entries or x.numel(), DEVICE_CHUNK) if is_tensor(x) else CHUNK
 
 
 def iter_pieces(x: Array) -> Iterator[tuple[slice, slice]]:
@@ -75,6 +77,8 @@ def as_type[ArrayT: Array](x: ArrayT, dtype: DTypeLike) -> ArrayT:
 
 def view_as[ArrayT: Array](x: ArrayT, dtype: DTypeLike) -> ArrayT:
     """Return the bits of ``x`` as numbers of ``dtype``."""
+    if is_tensor(x) and is_being_fused() and x.dtype == get_namespace(x).bool:
+        return as_type(x, dtype)  # type: ignore[return-value]  # older compilers have no such view
     view = x.view(_get_torch_dtype(x, dtype)) if is_tensor(x) else x.view(dtype)
     return typing.cast(ArrayT, view)
 
@@ -84,10 +88,53 @@ def find_row_maxima(blocks: Any) -> Any:
     return blocks.amax(1, keepdim=True) if is_tensor(blocks) else blocks.max(1, keepdims=True)
 
 
-def multiply_matrices(left: Any, right: Any) -> Any:
-    """Return ``left @ right`` in the type of ``left``, whatever autocast would choose."""
-    out = allocate_like(left, (*left.shape[:-1], right.shape[1]), dtype_of(left))
-    return get_namespace(left).matmul(left, right, out=out)
+def multiply_by_signs(blocks: Any, signs: Any) -> Any:
+    """Return ``blocks @ signs`` for a matrix of +1 and -1, whatever type autocast would choose.
+
+    A fused stage multiplies in float16, which halves the memory traffic. That is exact for small
+    integers. Other ``blocks`` must be scaled to at most 1, and then lose about 2^-11 of their norm.
+    """
+    if is_tensor(blocks) and is_being_fused():
+        return (blocks.half() @ signs.half()).to(blocks.dtype)
+    out = allocate_like(blocks, (*blocks.shape[:-1], signs.shape[1]), dtype_of(blocks))
+    return get_namespace(blocks).matmul(blocks, signs, out=out)
+
+
+def store_in_memory(x: Any) -> Any:
+    """Return ``x``, which a fused stage then stores instead of computing it for each reader."""
+    return x.as_strided(x.shape, x.stride()) if is_tensor(x) else x
+
+
+def is_as_close(values: "torch.Tensor", reference: "torch.Tensor", other: "torch.Tensor") -> bool:
+    """Return whether ``other`` approximates ``values [m, block]`` as well as ``reference`` does.
+
+    Each block counts equally, whatever its size. Zeros and overflows must be kept alike.
+    """
+    is_finite = reference.isfinite().all(1, keepdim=True)
+    if not is_finite.equal(other.isfinite().all(1, keepdim=True)):
+        return False
+    if (
+        ((values == 0) & (reference == 0))
+        .all(1)
+        .ne((other == 0).all(1) & (values == 0).all(1))
+        .any()
+    ):
+        return False
+    sizes = find_row_maxima(abs(values).maximum(abs(reference)))
+    usual, found = (
+        ((one - values) / sizes).where(is_finite & (sizes > 0), 0).square().sum()
+        for one in (reference, other)
+    )
+    return bool(found <= MAX_ERROR_RATIO * usual + len(values) * 2.0**-40)
+
+
+def add_in_halves(blocks: Any) -> Any:
+    """Return each row's sum, ``[m, 1]``. Only a fused stage adds in an order of its own."""
+    if is_tensor(blocks) and is_being_fused():
+        return blocks.sum(1, keepdim=True)
+    while (half := blocks.shape[1] // 2) > 0:
+        blocks = blocks[:, :half] + blocks[:, half:]
+    return blocks
 
 
 def _make_shifts(like: "torch.Tensor", bits: int) -> "torch.Tensor":
@@ -102,10 +149,11 @@ def pack_fields(fields: Any, bits: int) -> Any:
     """Return uint8 ``fields [m, k]`` of 1, 2, 4 or 8 ``bits`` as bytes, the first field lowest."""
     if bits == 8:
         return fields
-    m, k = fields.shape
+    if bits == 1 and not is_tensor(fields):
+        return np.packbits(np.ascontiguousarray(fields), axis=-1, bitorder="little")
     if is_tensor(fields):
-        by_byte = fields.reshape(m, k * bits // 8, 8 // bits) << _make_shifts(fields, bits)
-        return by_byte.sum(2, dtype=fields.dtype)
+        by_byte = store_in_memory(fields).unflatten(1, (-1, 8 // bits))
+        return (by_byte << _make_shifts(fields, bits)).sum(2, dtype=fields.dtype)
     while bits < 8:  # each pass joins neighbouring bytes
         pairs = np.ascontiguousarray(fields).view("<u2")
         fields, bits = (pairs | pairs >> 8 - bits).astype(np.uint8), 2 * bits
@@ -118,6 +166,8 @@ def unpack_fields(data: Any, bits: int) -> Any:
         return data
     if is_tensor(data):
         return (data[..., None] >> _make_shifts(data, bits) & 2**bits - 1).flatten(-2)
+    if bits == 1:
+        return np.unpackbits(data, axis=-1, bitorder="little")
     width = 8
     while width > bits:  # each pass splits the bytes
         width //= 2

@@ -12,6 +12,7 @@ from typing import Any, Literal, NamedTuple
 import numpy as np
 
 from offbeat.core.fast_paths import is_reference_path_forced, use_fast_path
+from offbeat.core.fused import is_fusing_forced
 from offbeat.core.jit import compile_loop, import_numba
 
 LOADING_ENTRIES = 2**20  # a row of this length repays the import within a hundred steps
@@ -44,6 +45,8 @@ def load_loop(
 ) -> Loop | None:
     """Return a loop for so many ``entries`` on the host, or None if the array code serves."""
     if entries < MIN_ENTRIES or dtype != np.float32 or is_reference_path_forced():
+        return None
+    if is_fusing_forced():
         return None
     if name not in _loaded and entries >= loading_entries:
         _loaded[name] = _compile_by_name(name)

@@ -16,7 +16,7 @@ followed by the codec's payload. Messages nest; a sparse message contains a mess
 import math
 import struct
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from inspect import isabstract
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, ClassVar, TypeVar, overload
@@ -43,6 +43,8 @@ from offbeat.core.tensors import (
 
 if TYPE_CHECKING:
     import torch
+
+    from offbeat.algorithms.compression.block_messages import BlockCode, BlockMessage
 
 __all__ = [
     "Coded",
@@ -97,7 +99,7 @@ class Message(ABC):
     def __init_subclass__(cls) -> None:
         super().__init_subclass__()
         if "_rows" in vars(cls):  # inherited shortcuts would decode as the parent does
-            for name in ("is_finite", "_rows_on_device", "_is_sparse", "_add_rows", "_iter_row"):
+            for name in ("is_finite", "_rows_on_device", "_is_sparse", "_add_rows", "_as_blocks"):
                 if name not in vars(cls):
                     setattr(cls, name, vars(Message)[name])
 
@@ -188,8 +190,8 @@ class Message(ABC):
         """Return the decompressed rows as an array, or on the device of ``x`` if it is a tensor."""
         return self._rows_on_device(x.device) if is_tensor(x) else self._rows()
 
-    def _iter_row(self, like: Array) -> Iterator[tuple[slice, Array]] | None:
-        """Decode its only row in pieces where ``like [d]`` is, or return None if it cannot."""
+    def _as_blocks(self, like: Array) -> "BlockMessage | None":
+        """Return its only row as a ``BlockMessage`` beside ``like``, or None if it is none."""
         return None
 
     def _is_sparse(self) -> bool:
@@ -520,6 +522,16 @@ class Compressor(ABC):
     def _compress_difference(self, x: Array, h: Array, rng: Random | None) -> Message:
         """Compress ``x - h``, both ``[d]``. A subclass may do so without storing that vector."""
         return self.compress(x - h, rng)
+
+    def _find_block_code(self, d: int) -> "BlockCode | None":
+        """Return the code of its messages of ``d`` entries, if they can stay on a device."""
+        return None
+
+    def _compress_to_blocks(
+        self, x: Array, h: Array | None, rng: np.random.Generator | None
+    ) -> "BlockMessage":
+        """Compress ``x [d]`` or ``x - h`` by that code, without waiting for their device."""
+        raise NotImplementedError
 
     def _prepare(self, d: int, dtype: np.dtype) -> None:
         """Load the compiled loops for rows of ``d`` entries on the host, before the first step."""

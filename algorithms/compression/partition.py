@@ -51,6 +51,7 @@ from offbeat.algorithms.compression.rotated_rows import RotatedRows
 from offbeat.algorithms.compression.row_formats import BFloat16Rows, Coding, IntegerRows, RowFormat
 from offbeat.core.array_types import Array
 from offbeat.core.errors import PeerError, StorageError
+from offbeat.core.fused import ALIGNMENT, is_fusing_forced, may_fuse, run_stage, store_results
 from offbeat.core.state import Stateful
 from offbeat.core.tensors import (
     choose_device_piece,
@@ -64,8 +65,8 @@ from offbeat.core.tensors import (
 HOST_PIECE = 2**17  # entries at a time: more leave the cache, and fewer need too many calls
 MIN_LOOPED_ENTRIES = 2**13  # a shorter part is decoded for all nodes in one call
 
-# Returns the rows and the new errors of a slice of blocks, given their errors and their coding.
-EncodePiece = Callable[[slice, Any, Coding], tuple[Any, Any]]
+# Given a slice of blocks, their errors and their coding, writes their rows and their new errors.
+EncodePiece = Callable[[slice, Any, Coding, tuple[Any, Any]], None]
 
 
 def can_partition(compressor: Compressor) -> bool:
@@ -133,10 +134,13 @@ class Partition:
         may_be_clipped: bool = False,
     ) -> None:
         longest = longest or max(sizes, default=0)
-        self._arguments = compressor, sizes, dtype, n, longest
+        self._compressor, self._longest = compressor, longest
         self.format = _choose_format(compressor, dtype, longest, scales_entries)
         self.scales_entries = isinstance(self.format, ScaledFormat)
         self.may_be_clipped = may_be_clipped
+        self._divide(sizes, n)
+
+    def _divide(self, sizes: Sequence[int], n: int) -> None:
         self.n = n
         self.sizes = sizes
         self.d = sum(sizes)
@@ -159,7 +163,15 @@ class Partition:
 
     def without_scales(self) -> "Partition":
         """Return the same division, encoded without per-entry scales."""
-        return Partition(*self._arguments, may_be_clipped=self.may_be_clipped)
+        arguments = self._compressor, self.sizes, self.format.dtype, self.n, self._longest
+        return Partition(*arguments, may_be_clipped=self.may_be_clipped)
+
+    def resize(self, sizes: Sequence[int], n: int, form: RowFormat | None = None) -> "Partition":
+        """Return the division of another vector among ``n`` nodes, by default in this format."""
+        other = copy.copy(self)
+        other.format = form or self.format
+        other._divide(sizes, n)
+        return other
 
     def count_sent_bytes(self, node: int) -> int:
         """Return what ``node`` sends in one all-reduce."""
@@ -228,6 +240,7 @@ class PartReducer(Stateful):
     def __init__(self, partition: Partition, node: int | None, has_owners: bool = True) -> None:
         self.partition = partition
         self._format = partition.format
+        self._has_owners = has_owners
         decoded = self._format.for_means() if has_owners else self._format
         self._formats = {"sender": self._format, "owner": decoded}  # by writer
         self._place = [partition.n, -1 if node is None else node, partition.nbytes]
@@ -315,14 +328,8 @@ class PartReducer(Stateful):
                 runs = ((values[run], blocks) for run, blocks in partition.list_runs())
                 return self._encode_compiled(kernels, runs, factor, partition.block_count, "sender")
 
-            def encode_piece(piece: slice, errors: Any, coding: Coding) -> tuple[Any, Any]:
-                blocks = partition.read_blocks(values, piece)
-                if dtype_of(blocks) == form.dtype:
-                    return row_stages.encode_values(form, blocks, factor, errors, coding)
-                blocks = as_type(blocks * factor, form.dtype)
-                return row_stages.encode_values(form, blocks, 1.0, errors, coding)
-
-            return self._encode_pieces(encode_piece, values, partition.block_count, "sender")
+            read_blocks = functools.partial(partition.read_blocks, values)
+            return self._encode_sender(read_blocks, factor, values, partition.block_count)
         if factor != 1:
             values = values * factor
         return self._encode_blocks(partition.split_blocks(as_type(values, form.dtype)))
@@ -375,8 +382,9 @@ class PartReducer(Stateful):
             mean = row_stages.add_nodes(view_as(by_node, form.dtype)) * (1 / n)
             return view_as(mean.reshape(-1), np.uint8)
 
-        def encode_piece(piece: slice, errors: Any, coding: Coding) -> tuple[Any, Any]:
-            return row_stages.average_rows(form, by_node[:, piece], errors, coding)
+        def encode_piece(piece: slice, errors: Any, coding: Coding, out: tuple[Any, Any]) -> None:
+            arguments = form, by_node[:, piece], errors, coding
+            run_stage(row_stages.average_rows, arguments, out, row_stages.accepts_average)
 
         return self._encode_pieces(encode_piece, rows, count, "owner", n)
 
@@ -393,8 +401,11 @@ class PartReducer(Stateful):
             out[...] = view_as(_move_beside(gathered, out), self._format.dtype)
             return typing.cast(Array, out)
         rows = gathered.reshape(-1, self._format.nbytes)
-        if self._errors and len(rows):
-            self._clear_after_overflow(rows)
+        like = rows if out is None else out
+        checks_on_device = (is_tensor(rows) and is_tensor(like)) or is_fusing_forced()
+        checks_on_device &= self._has_owners and self._format.feeds_back_errors
+        if self._errors and len(rows) and not checks_on_device:
+            self._note_overflow(self._format.has_overflow(rows))
         if out is None:
             out = allocate_like(rows, (self.partition.d,), self._format.dtype)
         rows = _move_beside(rows, out)
@@ -403,7 +414,7 @@ class PartReducer(Stateful):
             for run, blocks in self.partition.list_runs():
                 self._decode_compiled(kernels, rows, "owner", coding, blocks, out[run], adds=False)
         else:
-            self._decode_pieces(rows, coding, out)
+            self._decode_pieces(rows, coding, out, checks_on_device)
         self.advance_scales(rows)
         return typing.cast(Array, out)
 
@@ -429,9 +440,8 @@ class PartReducer(Stateful):
         lib = get_namespace(rows)
         entries, peaks = lib.empty_like(scales.entries), lib.empty_like(scales.peaks)
         for piece in self._list_pieces(rows, len(rows)):
-            entries[piece], peaks[piece, None] = row_stages.update_scales(
-                form, rows[piece], scales.peaks[piece, None], _select_piece(coding, piece)
-            )
+            arguments = form, rows[piece], scales.peaks[piece, None], _select_piece(coding, piece)
+            run_stage(row_stages.update_scales, arguments, (entries[piece], peaks[piece, None]))
         return new._replace(entries=entries, peaks=peaks)
 
     def _describe_round(self, scales: EntryScales | None, like: Array) -> Coding:
@@ -457,12 +467,29 @@ class PartReducer(Stateful):
             is_scaled = self.partition.scales_entries
             kernels.decode(data, is_scaled, entries, coding.is_update, out, adds)
 
-    def _decode_pieces(self, rows: Any, coding: Coding, out: Any) -> None:
+    def _decode_pieces(self, rows: Any, coding: Coding, out: Any, checks_overflow: bool) -> None:
         form = self._formats["owner"]
+        is_contiguous = out.is_contiguous() if is_tensor(out) else out.flags.c_contiguous
+        is_plain = is_contiguous and dtype_of(out) == form.dtype
         for piece in self._list_pieces(rows, len(rows)):
-            (blocks,) = row_stages.decode_rows(form, rows[piece], _select_piece(coding, piece))
-            for entries, place in self.partition.list_segments(piece):
-                out[entries] = blocks.reshape(-1)[place]
+            shape = piece.stop - piece.start, form.block
+            segments = self.partition.list_segments(piece)
+            target = out[segments[0][0].start : segments[-1][0].stop]
+            is_direct = is_plain and len(target) == shape[0] * shape[1]
+            blocks = target.reshape(shape) if is_direct else allocate_like(rows, shape, form.dtype)
+            arguments = form, rows[piece], _select_piece(coding, piece)
+            if checks_overflow:
+                overflow = allocate_like(rows, (), np.bool)
+                run_stage(row_stages.decode_and_check, arguments, (blocks, overflow))
+                self._note_overflow(overflow)
+            else:
+                run_stage(row_stages.decode_rows, arguments, (blocks,))
+            if not is_direct:
+                parts = [blocks.reshape(-1)[place] for _, place in segments]
+                if is_plain:
+                    get_namespace(out).concatenate(parts, out=target)
+                else:
+                    target[...] = get_namespace(out).concatenate(parts)
 
     def average_all(self, values: Array) -> Array:
         """Return what all nodes receive for their ``values [n, d]``."""
@@ -473,11 +500,13 @@ class PartReducer(Stateful):
         if is_tensor(like) and like.device.type != "cpu":  # most buckets are then one piece
             chunks = 2 if self._format.feeds_back_errors else 5  # in the memory of the errors
             size = choose_device_piece(self.partition.d, chunks * DEVICE_CHUNK)
-        return max(1, -(-size // self._format.block))
+        return -(-size // (ALIGNMENT * self._format.block)) * ALIGNMENT
 
     def _list_pieces(self, like: Array, count: int, nodes: int = 1) -> list[slice]:
         """Divide ``count`` blocks of so many ``nodes`` into pieces that suit ``like``'s device."""
-        size = -(-self._count_piece_blocks(like) // nodes)
+        size = self._count_piece_blocks(like)
+        if not (is_tensor(like) and may_fuse(like)):  # which has no values of all nodes
+            size = -(-size // nodes)
         return [slice(first, min(first + size, count)) for first in range(0, count, size)]
 
     def _average_rows(self, by_node: Sequence[NDArray | None], count: int) -> NDArray:
@@ -496,13 +525,15 @@ class PartReducer(Stateful):
             # Formats of single entries keep a zero's sign. As in NumPy's sum, it is never -0.
             return (total + 0.0 if form.block == 1 else total) * (1 / len(by_node))
 
-        def encode_piece(piece: slice, errors: Any, coding: Coding) -> tuple[Any, Any]:
+        def encode_piece(piece: slice, errors: Any, coding: Coding, out: tuple[Any, Any]) -> None:
             is_active = None
             if isinstance(form, ScaledRows) and coding.is_update and present:
                 marks = functools.reduce(operator.or_, (rows[piece] for rows in present))
                 is_active = form.read_codes(marks) != 0
             mean, owner = average_piece(piece, coding), self._formats["owner"]
-            return row_stages.encode_with_errors(owner, mean, errors, coding, is_active)
+            store_results(
+                row_stages.encode_with_errors(owner, mean, errors, coding, is_active), out
+            )
 
         if not form.is_exact:
             return to_numpy(self._encode_pieces(encode_piece, NO_BYTES, count, "owner"))
@@ -575,11 +606,22 @@ class PartReducer(Stateful):
         if kernels := self._find_kernels(blocks):
             whole = blocks.reshape(-1), slice(0, len(blocks))
             return self._encode_compiled(kernels, [whole], 1.0, len(blocks), "sender")
+        return self._encode_sender(blocks.__getitem__, 1.0, blocks, len(blocks))
 
-        def encode_piece(piece: slice, errors: Any, coding: Coding) -> tuple[Any, Any]:
-            return row_stages.encode_values(form, blocks[piece], 1.0, errors, coding)
+    def _encode_sender(
+        self, read_blocks: Callable[[slice], Any], factor: float, like: Array, count: int
+    ) -> Array:
+        """Return the bytes of ``factor`` times ``count`` blocks, which are read in pieces."""
+        form = self._format
 
-        return self._encode_pieces(encode_piece, blocks, len(blocks), "sender")
+        def encode_piece(piece: slice, errors: Any, coding: Coding, out: tuple[Any, Any]) -> None:
+            blocks, rest = read_blocks(piece), float(factor)
+            if dtype_of(blocks) != form.dtype:
+                blocks, rest = as_type(blocks * factor, form.dtype), 1.0
+            arguments = form, blocks, rest, errors, coding
+            run_stage(row_stages.encode_values, arguments, out, row_stages.accepts_encoding)
+
+        return self._encode_pieces(encode_piece, like, count, "sender")
 
     def _encode_pieces(
         self, encode_piece: EncodePiece, like: Array, count: int, role: str, nodes: int = 1
@@ -589,16 +631,16 @@ class PartReducer(Stateful):
         if not count:
             return rows.reshape(-1)
         coding = self._find_coding(role, like, count)
-        old = new = None
+        new = None
         if self._format.feeds_back_errors:
             old, new = self._open_error(role, like, count)
+            if new is not old:  # a fused stage updates the errors in place
+                new[...] = old
             if is_tensor(like):
                 coding = coding._replace(had_overflow=self._overflows.get(role, False))
         for piece in self._list_pieces(like, count, nodes):
-            errors = None if old is None else old[piece]
-            rows[piece], errors = encode_piece(piece, errors, _select_piece(coding, piece))
-            if new is not None:
-                new[piece] = errors
+            errors = None if new is None else new[piece]
+            encode_piece(piece, errors, _select_piece(coding, piece), (rows[piece], errors))
         return self._finish_rows(role, new, rows)
 
     def _finish_rows(self, role: str, error: Any, rows: Any) -> Any:
@@ -612,8 +654,10 @@ class PartReducer(Stateful):
         return rows.reshape(-1)
 
     def _place_scales(self, like: Array) -> EntryScales | None:
-        """Move the scales beside ``like``, which is needed only after they were loaded."""
-        scales = self._scales
+        """Return the scales beside ``like``. They have to move only after they were loaded."""
+        scales, form = self._scales, self._format
+        if scales is None and isinstance(form, ScaledFormat) and may_fuse(like):
+            return form.make_first_scales(like, self.partition.block_count)  # for the same graph
         if scales is not None and is_tensor(scales.entries) != is_tensor(like):
             if is_tensor(like):
                 self._find_own_scales()
@@ -638,9 +682,11 @@ class PartReducer(Stateful):
 
     def _find_coding(self, role: str, like: Array, count: int) -> Coding:
         """Return the coding of the ``count`` blocks of ``role``, which may be of several nodes."""
-        if role == "owner" and not is_tensor(like):
-            return self._describe_round(self._find_own_scales(), like)
-        coding = self._describe_round(self._place_scales(like), like)
+        is_on_host = role == "owner" and not is_tensor(like)
+        scales = self._find_own_scales() if is_on_host else self._place_scales(like)
+        coding = self._describe_round(scales, like)
+        if is_on_host:
+            return coding
         if role == "owner":
             return _select_piece(coding, self._own_blocks)
         if coding.entries is None or count == len(coding.entries):
@@ -659,15 +705,12 @@ class PartReducer(Stateful):
         old = _move_beside(old, like)  # as after a restore
         return old, allocate_like(like, shape, dtype) if role in self._shared else old
 
-    def _clear_after_overflow(self, rows: Any) -> None:
-        """Clear the errors if ``rows`` are not finite; for a device's rows, at their next use."""
-        size = self._count_piece_blocks(rows) * self._format.block  # has_overflow reads one number
-        overflow = self._format.has_overflow(rows[:size])
-        for first in range(size, len(rows), size):
-            overflow |= self._format.has_overflow(rows[first : first + size])
+    def _note_overflow(self, overflow: Any) -> None:
+        """Clear the errors after an ``overflow``; if only a device knows, at their next use."""
         for role, error in list(self._errors.items()):
             if is_tensor(overflow):
-                self._overflows[role] = overflow | self._overflows.get(role, False)
+                earlier = self._overflows.get(role)
+                self._overflows[role] = overflow if earlier is None else overflow | earlier
             elif overflow:
                 self._errors[role] = get_namespace(error).zeros_like(error)
 

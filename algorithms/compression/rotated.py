@@ -19,6 +19,7 @@ byte comes first, and a bit of 1 means +1. The last block is padded with zeros.
 
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import cache
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -26,7 +27,19 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.algorithms.compression.arrays import add_values, allocate_like, cast, move_like
+from offbeat.algorithms.compression.arrays import (
+    add_in_halves,
+    add_values,
+    allocate_like,
+    as_type,
+    find_row_maxima,
+    move_like,
+    multiply_by_signs,
+    pack_fields,
+    unpack_fields,
+    view_as,
+)
+from offbeat.algorithms.compression.block_messages import BlockCode, BlockMessage
 from offbeat.algorithms.compression.coding import BitReader
 from offbeat.algorithms.compression.compiled import (
     BLOCK,
@@ -48,6 +61,7 @@ from offbeat.algorithms.compression.contract import (
 )
 from offbeat.core.array_types import Array
 from offbeat.core.errors import ConfigError
+from offbeat.core.fused import is_being_fused, is_fusing_forced
 from offbeat.core.tensors import (
     cache_device_constants,
     choose_device_piece,
@@ -66,6 +80,7 @@ __all__ = ["rotated1", "rotated2"]
 
 SEED_BYTES = 4
 BLOCK_BYTES = BLOCK // 8
+TINY = 2.0**-126
 # The fewest entries that the array code processes at a time. It has three temporaries of that size.
 HOST_PIECE, DEVICE_PIECE = 2**15, 2**20
 
@@ -82,55 +97,15 @@ def _iter_pieces(x: Array) -> Iterator[tuple[slice, slice, slice]]:
         yield rows, slice(blocks.start * BLOCK, blocks.stop * BLOCK), blocks
 
 
-class DeviceConstants(NamedTuple):
-    """The constants that stay on a device.
-
-    Attributes:
-        hadamard: The matrix H.
-        bit_values: The value of each bit of a byte, lowest first.
-        byte_signs: The eight signs that each byte stands for, ``[256, 8]``.
-    """
-
-    hadamard: "torch.Tensor"
-    bit_values: "torch.Tensor"
-    byte_signs: "torch.Tensor"
-
-
-@cache_device_constants
-def _load_constants(device: "torch.device", dtype: np.dtype) -> DeviceConstants:
-    """Return the constants, which the ``device`` computes at their first use."""
-    import torch
-
-    numbers = torch.arange(256, dtype=torch.int32, device=device)
-    bit_values = numbers.new_ones(8) << numbers[:8]
-    byte_signs = cast((numbers[:, None] & bit_values) != 0, dtype) * 2 - 1
-    hadamard = apply_hadamard(byte_signs.new_ones(BLOCK).diag())
-    return DeviceConstants(hadamard, cast(bit_values, np.uint8), byte_signs)
-
-
-def _pack_signs(values: Any) -> Any:
-    """Return the bits ``[m, 16]`` that are 1 where ``values [m, 128]`` are not negative."""
-    if not is_tensor(values):
-        return np.packbits(np.ascontiguousarray(values >= 0), axis=-1, bitorder="little")
-    bit_values = _load_constants(values.device, dtype_of(values)).bit_values
-    return ((values >= 0).reshape(-1, BLOCK_BYTES, 8) * bit_values).sum(2, dtype=bit_values.dtype)
-
-
 def _unpack_signs(bits: Any, dtype: np.dtype) -> Any:
-    """Return the +1 and -1 that ``bits`` stand for, as blocks ``[m, 128]``."""
-    if is_tensor(bits):
-        byte_signs = _load_constants(bits.device, dtype).byte_signs
-        return byte_signs.index_select(0, bits.reshape(-1).int()).reshape(-1, BLOCK)
-    signs = np.unpackbits(bits, bitorder="little").astype(dtype)
-    signs *= 2
-    signs -= 1
-    return signs.reshape(-1, BLOCK)
+    """Return the +1 and -1 that ``bits [..., 16]`` stand for, as blocks ``[..., 128]``."""
+    return as_type(2 * view_as(unpack_fields(bits, 1), np.int8) - 1, dtype)
 
 
 def make_flips(seeds: Sequence[bytes], dtype: np.dtype) -> NDArray:
     """Return the diagonal of D for each seed, ``[n, 128]``."""
     digests = b"".join(blake2b(seed, digest_size=BLOCK_BYTES).digest() for seed in seeds)
-    return _unpack_signs(np.frombuffer(digests, np.uint8), dtype)
+    return _unpack_signs(np.frombuffer(digests, np.uint8).reshape(-1, BLOCK_BYTES), dtype)
 
 
 def apply_hadamard(blocks: Any) -> Any:
@@ -153,11 +128,61 @@ def _make_host_hadamard(dtype: np.dtype) -> NDArray:
     return apply_hadamard(np.eye(BLOCK, dtype=dtype))
 
 
-def _get_hadamard(like: Array, dtype: np.dtype) -> Array:
-    """Return H where ``like`` is."""
-    if is_tensor(like):
-        return _load_constants(like.device, dtype).hadamard
-    return _make_host_hadamard(dtype)
+@cache_device_constants
+def _make_device_hadamard(device: "torch.device", dtype: np.dtype) -> "torch.Tensor":
+    import torch
+
+    identity: torch.Tensor = as_type(torch.eye(BLOCK, device=device), dtype)
+    return apply_hadamard(identity)  # type: ignore[no-any-return]
+
+
+class Rotation(NamedTuple):
+    """The diagonal of D, which broadcasts against the blocks, and the matrix H."""
+
+    flips: Any
+    hadamard: Any
+
+    is_constant = True  # type: ignore[misc]
+
+
+@dataclass(frozen=True)
+class SignCode(BlockCode):
+    """The formulas above, for blocks ``[..., 128]``. A message's key is the diagonal of D."""
+
+    block: int = BLOCK
+    bits: int = 1
+    key_size = max_level = BLOCK
+
+    def get_constants(self, key: Any) -> Rotation:
+        if is_tensor(key):
+            return Rotation(key, _make_device_hadamard(key.device, dtype_of(key)))
+        return Rotation(key, _make_host_hadamard(key.dtype))
+
+    def encode(self, blocks: Any, constants: Rotation) -> tuple[Any, Any]:
+        values = (blocks * (constants.flips * (1 / BLOCK))).reshape(-1, BLOCK)
+        if is_tensor(values) and is_being_fused():
+            largest = find_row_maxima(abs(values)).clip(min=TINY)
+            rotated = multiply_by_signs(values / largest, constants.hadamard) * largest
+        else:
+            rotated = apply_hadamard(values).T
+        scales = add_in_halves(abs(rotated) * (1 / BLOCK))  # a sum first could overflow
+        return pack_fields(view_as(rotated >= 0, np.uint8), 1), scales
+
+    def decode(self, codes: Any, scales: Any, constants: Rotation) -> Any:
+        signs = _unpack_signs(codes, dtype_of(scales))
+        levels = multiply_by_signs(signs.reshape(-1, BLOCK), constants.hadamard)
+        return levels.reshape(signs.shape) * constants.flips * scales
+
+    def make_message(self, d: int, codes: NDArray, scales: NDArray, seed: bytes) -> "RotatedSigns":
+        return RotatedSigns(d, [seed], codes[None], scales[None])
+
+
+SIGNS = SignCode()
+
+
+def _suits_blocks(like: Array) -> bool:
+    """Return whether ``like [n, d]`` is coded as a ``BlockMessage``."""
+    return len(like) == 1 and (is_tensor(like) or is_fusing_forced())
 
 
 @codec(21)
@@ -181,24 +206,23 @@ class RotatedSigns(Coded):
 
     def _iter_values(self, like: Any) -> Iterator[tuple[tuple[slice, slice], Any]]:
         """Yield the place and the values of one piece after another, where ``like [n, d]`` is."""
-        lib, hadamard = get_namespace(like), _get_hadamard(like, self.dtype)
         bits, scales = move_like(like, self.bits), move_like(like, self.scales)
         flips = move_like(like, make_flips(self.seeds, self.dtype))
         for rows, entries, blocks in _iter_pieces(like):
-            values = _unpack_signs(bits[rows, blocks], self.dtype)
-            # With ``out``, autocast leaves the type of the result alone.
-            values = lib.matmul(values, hadamard, out=lib.empty_like(values))
-            values = values.reshape(*scales[rows, blocks].shape, BLOCK)
-            values *= flips[rows, None]
-            values *= scales[rows, blocks, None]
+            rotation = SIGNS.get_constants(flips[rows, None])
+            values = SIGNS.decode(bits[rows, blocks], scales[rows, blocks, None], rotation)
             yield (rows, entries), values.reshape(len(values), -1)[:, : self.d - entries.start]
 
-    def _iter_row(self, like: Array) -> Iterator[tuple[slice, Any]]:
-        for (_, entries), values in self._iter_values(like[None]):
-            yield entries, values[0]
+    def _as_blocks(self, like: Array) -> BlockMessage | None:
+        if self.n > 1 or not _suits_blocks(like.reshape(1, -1)):
+            return None
+        flips = make_flips(self.seeds, self.dtype)[0]
+        return BlockMessage.place(SIGNS, self.d, self.bits.reshape(-1), self.scales[0], flips, like)
 
     def _write_rows(self, out: Any) -> Any:
-        if not self._decode_compiled(out, None):
+        if (blocks := self._as_blocks(out)) is not None:
+            blocks.write_values(out[0])
+        elif not self._decode_compiled(out, None):
             for place, values in self._iter_values(out):
                 out[place] = values
         return out
@@ -210,7 +234,9 @@ class RotatedSigns(Coded):
         return self._write_rows(to_device(self.scales[:, :0], device).new_empty(self.n, self.d))
 
     def _add_rows(self, rows: Array, scale: float) -> None:
-        if not self._decode_compiled(rows, scale):
+        if (blocks := self._as_blocks(rows)) is not None:
+            blocks.add_values(rows[0], scale)
+        elif not self._decode_compiled(rows, scale):
             for place, values in self._iter_values(rows):
                 add_values(rows[place], values, scale)
 
@@ -233,12 +259,12 @@ class RotatedSigns(Coded):
         return cls(d, [seed], bits, scales[None])
 
 
-def _encode_arrays(x: Any, h: Any, factors: NDArray) -> tuple[NDArray, NDArray]:
-    """Return the bits and the scales of ``x [n, d]`` or ``x - h``, given ``factors`` of D / 128."""
+def _encode_arrays(x: Any, h: Any, flips: NDArray) -> tuple[NDArray, NDArray]:
+    """Return the bits and the scales of ``x [n, d]`` or ``x - h``, given each row's D."""
     lib, (n, d) = get_namespace(x), x.shape
     bits = allocate_like(x, (n, _count_blocks(d), BLOCK_BYTES), np.uint8)
     scales = allocate_like(x, (n, _count_blocks(d)), dtype_of(x))
-    factors = move_like(x, factors)
+    flips = move_like(x, flips)
     for rows, entries, blocks in _iter_pieces(x):
         shape, length = scales[rows, blocks].shape, min(entries.stop, d) - entries.start
         values = allocate_like(x, (shape[0], shape[1] * BLOCK), dtype_of(x))
@@ -248,31 +274,29 @@ def _encode_arrays(x: Any, h: Any, factors: NDArray) -> tuple[NDArray, NDArray]:
             lib.subtract(x[rows, entries], h[rows, entries], out=values[:, :length])
         if length < values.shape[1]:
             values[:, length:] = 0
-        values = values.reshape(*shape, BLOCK)
-        values *= factors[rows, None]
-        values = apply_hadamard(values)
-        bits[rows, blocks] = _pack_signs(values.T).reshape(*shape, BLOCK_BYTES)
-        lib.abs(values, out=values)
-        values *= 1 / BLOCK  # before the sum, which could overflow
-        while (half := len(values) // 2) > 0:
-            values = values[:half] + values[half:]
-        scales[rows, blocks] = values.reshape(shape)
+        rotation = SIGNS.get_constants(flips[rows, None])
+        codes, sizes = SIGNS.encode(values.reshape(*shape, BLOCK), rotation)
+        bits[rows, blocks], scales[rows, blocks] = codes.reshape(*shape, -1), sizes.reshape(shape)
     bits, scales = to_numpy_together(bits, scales)
     return bits, scales
 
 
-def _encode_rows(x: Any, h: Any, factors: NDArray) -> tuple[NDArray, NDArray]:
+def _encode_rows(x: Any, h: Any, flips: NDArray) -> tuple[NDArray, NDArray]:
     """Return the result of ``_encode_arrays``, from the compiled loop if that suits the rows."""
     n, d = x.shape
     kernels = find_kernels("rotated", x, NO_FLOATS if h is None else h)
     if kernels is None:
-        return _encode_arrays(x, h, factors)
+        return _encode_arrays(x, h, flips)
     bits = np.empty((n, _count_blocks(d), BLOCK_BYTES), np.uint8)
     scales = np.empty((n, _count_blocks(d)), x.dtype)
     for row in range(n):
         minus = NO_FLOATS if h is None else h[row]
-        kernels.encode(x[row], minus, factors[row], bits[row].reshape(-1), scales[row])
+        kernels.encode(x[row], minus, flips[row] / BLOCK, bits[row].reshape(-1), scales[row])
     return bits, scales
+
+
+def _draw_seed(rng: np.random.Generator) -> bytes:
+    return int(rng.random() * 256**SEED_BYTES).to_bytes(SEED_BYTES, "little")
 
 
 class RotatedSign(Compressor):
@@ -310,16 +334,29 @@ class RotatedSign(Compressor):
                 return message
         return super()._compress_difference(x, h, rng)
 
+    def _find_block_code(self, d: int) -> SignCode | None:
+        return SIGNS if type(self) is RotatedSign else None
+
+    def _compress_to_blocks(
+        self, x: Array, h: Array | None, rng: np.random.Generator | None
+    ) -> BlockMessage:
+        assert rng is not None
+        seed = _draw_seed(rng)
+        return BlockMessage.compress(SIGNS, x, h, make_flips([seed], dtype_of(x))[0], seed)
+
     def _make_message(
         self, x: Array, h: Array | None, generators: Sequence[np.random.Generator]
-    ) -> RotatedSigns:
+    ) -> Message:
         """Compress ``x [n, d]`` or ``x - h``, with a generator for each row."""
-        numbers = [int(generator.random() * 256**SEED_BYTES) for generator in generators]
-        seeds = [number.to_bytes(SEED_BYTES, "little") for number in numbers]
-        bits, scales = _encode_rows(x, h, make_flips(seeds, dtype_of(x)) / BLOCK)
-        if not is_finite(scales):
-            raise NotFinite
-        message = RotatedSigns(x.shape[1], seeds, bits, scales)
+        if _suits_blocks(x):
+            minus = None if h is None else h[0]
+            message = self._compress_to_blocks(x[0], minus, generators[0]).to_host()
+        else:
+            seeds = list(map(_draw_seed, generators))
+            bits, scales = _encode_rows(x, h, make_flips(seeds, dtype_of(x)))
+            if not is_finite(scales):
+                raise NotFinite
+            message = RotatedSigns(x.shape[1], seeds, bits, scales)
         if not message.is_finite():
             raise ConfigError(f"{self} received numbers too large for {message.dtype}.")
         return message

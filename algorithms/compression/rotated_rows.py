@@ -33,10 +33,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.compression.arrays import (
+    add_in_halves,
     as_type,
     find_row_maxima,
-    multiply_matrices,
+    multiply_by_signs,
     pack_fields,
+    store_in_memory,
     view_as,
 )
 from offbeat.algorithms.compression.compiled import BLOCK
@@ -58,6 +60,7 @@ from offbeat.algorithms.compression.row_formats import (
     measure_rows,
     read_trailers,
 )
+from offbeat.core.fused import is_being_fused
 from offbeat.core.tensors import cache_device_constants, get_namespace, is_tensor, to_device
 
 DENSE, MASKED, SPIKY = range(3)
@@ -99,6 +102,24 @@ class Tables(NamedTuple):
     levels: Any
     factors: Any
 
+    is_constant = True  # type: ignore[misc]
+
+
+class BlockPlan(NamedTuple):
+    """What the encoder of two bits knows before the rotation.
+
+    Attributes:
+        codes: Each block's code.
+        marks: The bits of each entry's field that do not depend on the rotation.
+        spiky_energies: The numerator of the scale, if the block is SPIKY.
+        spiky_products: Its denominator.
+    """
+
+    codes: Any
+    marks: Any
+    spiky_energies: Any
+    spiky_products: Any
+
 
 @cache
 def _make_tables(bits: int, dtype: np.dtype) -> Tables:
@@ -134,11 +155,7 @@ def _read_sizes(entries: Any) -> Any:
 
 def _add_rows(blocks: Any) -> Any:
     """Return each block's sum, ``[m, 1]``. The host adds in the order of the compiled loop."""
-    if is_tensor(blocks):
-        return blocks.sum(1, keepdim=True)
-    while (half := blocks.shape[1] // 2) > 0:
-        blocks = blocks[:, :half] + blocks[:, half:]
-    return blocks
+    return blocks.sum(1, keepdim=True) if is_tensor(blocks) else add_in_halves(blocks)
 
 
 def _count_rows(conditions: Any) -> Any:
@@ -148,7 +165,7 @@ def _count_rows(conditions: Any) -> Any:
 
 def _rotate(blocks: Any, hadamard: Any) -> Any:
     if is_tensor(blocks):
-        return multiply_matrices(blocks, hadamard.T)
+        return multiply_by_signs(blocks, hadamard.T)
     return np.ascontiguousarray(apply_hadamard(blocks.take(COLUMNS, 1)).T)
 
 
@@ -222,38 +239,53 @@ class RotatedRows(ScaledFormat):
         values = values / largest  # so that no square overflows
         squares = values * values
         energies = _add_rows(squares)
+        plan = self._plan_blocks(values, squares, energies, coding) if self.bits == 2 else None
+        if plan is not None and is_tensor(values) and is_being_fused():
+            # No mark is so large. This keeps the compiler from planning after the matrix product,
+            # for which it would have to store the values.
+            values = values.where(plan.marks < 4, 0)
         rotated = _rotate(values, coding.tables.hadamard)
         fields, magnitudes = view_as(rotated >= -TIE, np.uint8), abs(rotated)
-        codes: Any = DENSE
-        if self.bits == 2:
-            is_sent = values != 0
-            counts = _count_rows(is_sent)
-            clear_counts = _count_rows(squares > energies * self.get_drowned_share(coding))
-            is_spiky = 7 * counts - 16 > 8 * clear_counts  # two more than an eighth are drowned
-            is_masked = (counts < BLOCK) | is_spiky
-            is_clear = is_sent & (squares >= energies * DROPPED * is_spiky)
-            is_outer = magnitudes > lib.sqrt(energies * OUTER_LEVEL)
-            magnitudes = lib.where(is_outer & ~is_masked, 3 * magnitudes, magnitudes)
-            fields = fields + 2 * view_as(lib.where(is_masked, is_clear, is_outer), np.uint8)
-            codes = as_type(is_masked, np.int32)
-        products = _add_rows(magnitudes)
-        if may_hold(can_be_spiky := self.can_be_spiky(coding)):
-            is_spiky = is_spiky & can_be_spiky
-            is_kept = squares > SPIKE
-            kept_squares = squares * is_kept
-            energies = lib.where(is_spiky, _add_rows(kept_squares), energies)
-            products = lib.where(is_spiky, _add_rows(lib.sqrt(kept_squares)), products)
-            lower = view_as(lib.where(is_kept, values > 0, is_sent), np.uint8)
-            fields = lib.where(is_spiky, lower + 2 * view_as(is_kept, np.uint8), fields)
-            codes = lib.where(is_spiky, SPIKY, codes)
+        if plan is None:
+            codes, products = DENSE, _add_rows(magnitudes)
+        else:
+            codes, marks, spiky_energies, spiky_products = plan
+            is_outer = (magnitudes > lib.sqrt(energies * OUTER_LEVEL)) & (codes == DENSE)
+            products = _add_rows(lib.where(is_outer, 3 * magnitudes, magnitudes))
+            fields = fields * view_as(codes != SPIKY, np.uint8) + 2 * view_as(is_outer, np.uint8)
+            fields = fields + marks
+            energies = lib.where(codes == SPIKY, spiky_energies, energies)
+            products = lib.where(codes == SPIKY, spiky_products, products)
         trailers = _write_scales(energies / products.clip(min=1) * largest) + codes
         return append_trailers(pack_fields(fields, self.bits), trailers), None
+
+    def _plan_blocks(self, values: Any, squares: Any, energies: Any, coding: Coding) -> BlockPlan:
+        """Return all that two bits need to know of the ``values`` before their rotation."""
+        lib, is_sent = get_namespace(values), values != 0
+        counts = _count_rows(is_sent)
+        clear_counts = _count_rows(squares > energies * self.get_drowned_share(coding))
+        is_spiky = 7 * counts - 16 > 8 * clear_counts  # two more than an eighth are drowned
+        is_masked = (counts < BLOCK) | is_spiky
+        is_clear = is_masked & is_sent & (squares >= energies * DROPPED * is_spiky)
+        codes, marks = as_type(is_masked, np.int32), 2 * view_as(is_clear, np.uint8)
+        if not may_hold(can_be_spiky := self.can_be_spiky(coding)):
+            return BlockPlan(codes, store_in_memory(marks), energies, energies)
+        is_spiky, is_kept = is_spiky & can_be_spiky, squares > SPIKE
+        lower = view_as(lib.where(is_kept, values > 0, is_sent), np.uint8)
+        marks = lib.where(is_spiky, lower + 2 * view_as(is_kept, np.uint8), marks)
+        kept_squares = squares * is_kept
+        return BlockPlan(
+            lib.where(is_spiky, SPIKY, codes),
+            store_in_memory(marks),
+            _add_rows(kept_squares),
+            _add_rows(lib.sqrt(kept_squares)),
+        )
 
     def _read_levels(self, rows: Any, coding: Coding) -> Any:
         """Return the values before D, sizes and scales."""
         tables = coding.tables
         indices = rows[..., :-2] + 256 * (read_trailers(rows) & 3)
-        levels = multiply_matrices(_look_up(tables.levels, indices), tables.hadamard) + OFFSET
+        levels = multiply_by_signs(_look_up(tables.levels, indices), tables.hadamard) + OFFSET
         return levels * _look_up(tables.factors, indices) if self.bits == 2 else levels
 
     def decode(self, rows: Any, coding: Coding) -> Any:

@@ -13,6 +13,7 @@ import numpy as np
 
 from offbeat.algorithms.compression.absmax import STEPS
 from offbeat.algorithms.compression.arrays import (
+    allocate_like,
     as_type,
     find_row_maxima,
     pack_fields,
@@ -87,8 +88,11 @@ def read_trailers(rows: Any) -> Any:
 
 def append_trailers(data: Any, trailers: Any) -> Any:
     """Return the rows that have the bytes ``data``, followed by 16 bits of the ``trailers``."""
-    low, high = as_type(trailers & 255, np.uint8), as_type(trailers >> 8 & 255, np.uint8)
-    return get_namespace(data).concatenate([data, low, high], 1)
+    rows = allocate_like(data, (len(data), data.shape[1] + 2), np.uint8)
+    rows[:, :-2] = data
+    rows[:, -2:-1] = as_type(trailers & 255, np.uint8)
+    rows[:, -1:] = as_type(trailers >> 8 & 255, np.uint8)
+    return rows
 
 
 class RowFormat:
@@ -101,6 +105,12 @@ class RowFormat:
     def __init__(self, dtype: np.dtype) -> None:
         self.dtype = dtype
         self.nbytes = dtype.itemsize
+
+    def __eq__(self, other: object) -> bool:
+        return type(other) is type(self) and vars(other) == vars(self)
+
+    def __hash__(self) -> int:
+        return hash((type(self), self.nbytes))
 
     def for_means(self) -> "RowFormat":
         """Return the format in which the owner of a part sends its mean. Its rows are as long."""

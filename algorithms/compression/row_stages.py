@@ -4,8 +4,10 @@
 ``fused`` compiles them. Each returns a tuple.
 """
 
+from collections.abc import Sequence
 from typing import Any
 
+from offbeat.algorithms.compression.arrays import is_as_close
 from offbeat.algorithms.compression.entry_scales import ScaledFormat, ScaledRows
 from offbeat.algorithms.compression.row_formats import (
     Coding,
@@ -15,6 +17,10 @@ from offbeat.algorithms.compression.row_formats import (
     measure_rows,
 )
 from offbeat.core.tensors import is_tensor
+
+MAX_MISS = 2.0**-16  # of a block's largest entry: what rounding may add to its error
+
+Results = Sequence[Any]
 
 
 def encode_values(
@@ -28,8 +34,7 @@ def encode_values(
 
 def average_rows(form: RowFormat, by_node: Any, errors: Any, coding: Coding) -> tuple[Any, Any]:
     """Return the rows of the mean of ``by_node [n, m, nbytes]`` plus ``errors``, and new errors."""
-    mean = add_nodes(form.decode(by_node, coding)) * (1 / len(by_node))
-    is_active = None
+    mean, is_active = _decode_mean(form, by_node, coding), None
     if isinstance(form, ScaledRows) and may_hold(coding.is_update):
         is_active = (form.read_codes(by_node) != 0).any(0)
     return encode_with_errors(form.for_means(), mean, errors, coding, is_active)
@@ -40,9 +45,9 @@ def decode_rows(form: RowFormat, rows: Any, coding: Coding) -> tuple[Any]:
     return (form.decode(rows, coding),)
 
 
-def find_overflow(form: RowFormat, rows: Any) -> tuple[Any]:
-    """Return whether a value of ``rows`` is not finite."""
-    return (form.has_overflow(rows),)
+def decode_and_check(form: RowFormat, rows: Any, coding: Coding) -> tuple[Any, Any]:
+    """Return the values of ``rows``, and whether one of them is not finite."""
+    return form.decode(rows, coding), form.has_overflow(rows)
 
 
 def update_scales(form: ScaledFormat, rows: Any, peaks: Any, coding: Coding) -> tuple[Any, Any]:
@@ -72,6 +77,38 @@ def encode_with_errors(
     sent = owed * is_sent if is_tensor(is_sent) or not is_sent.all() else owed
     rows, rounded = form.encode(sent, coding, is_sent if is_active is None else is_active)
     return rows, owed - rounded
+
+
+def accepts_encoding(arguments: Results, expected: Results, actual: Results) -> bool:
+    """Return whether fused results of ``encode_values`` are as good as the array code's."""
+    form, values, factor, _, coding = arguments
+    return _compare_rows(form, values * factor, coding, expected, actual)
+
+
+def accepts_average(arguments: Results, expected: Results, actual: Results) -> bool:
+    """Return whether fused results of ``average_rows`` are as good as the array code's."""
+    form, by_node, _, coding = arguments
+    mean = _decode_mean(form, by_node, coding)
+    return _compare_rows(form.for_means(), mean, coding, expected, actual)
+
+
+def _compare_rows(
+    form: RowFormat, values: Any, coding: Coding, expected: Results, actual: Results
+) -> bool:
+    """Compare two pairs of rows and errors. With its error, each must stand for the same values."""
+    reference, decoded = form.decode(expected[0], coding), form.decode(actual[0], coding)
+    if not is_as_close(values, reference, decoded):
+        return False
+    if actual[1] is None:
+        return True
+    owed = reference + expected[1]
+    is_unusable = ~owed.isfinite() | (measure_rows(expected[1]) + measure_rows(actual[1]) == 0)
+    misses = abs(decoded + actual[1] - owed)
+    return bool((is_unusable | (misses <= MAX_MISS * measure_rows(abs(owed) + abs(decoded)))).all())
+
+
+def _decode_mean(form: RowFormat, by_node: Any, coding: Coding) -> Any:
+    return add_nodes(form.decode(by_node, coding)) * (1 / len(by_node))
 
 
 def _drop_spike_errors(errors: Any, values: Any) -> Any:

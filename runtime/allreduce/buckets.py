@@ -9,6 +9,7 @@ import numpy as np
 
 from offbeat.algorithms.compression.contract import Compressor, is_identity, is_rotated
 from offbeat.core.array_types import Array
+from offbeat.core.fused import is_fusing_forced
 from offbeat.core.tensors import get_namespace, is_tensor, to_numpy
 
 if TYPE_CHECKING:
@@ -125,6 +126,17 @@ class Layout(NamedTuple):
         return Partition(
             self.compressor, sizes, dtype, owners, longest, self.scales_entries, self.may_be_clipped
         )
+
+    def prepare_device(self, dtype: np.dtype, senders: int = 0, has_owners: bool = True) -> None:
+        """Compile what the device runs, before the first step; see ``rehearse_all_reduce``."""
+        if self.compressor is None or (self.device is None and not is_fusing_forced()):
+            return
+        import torch
+
+        from offbeat.algorithms.compression.rehearsal import rehearse_all_reduce
+
+        partition, device = self.make_partition([], dtype, 1), self.device or torch.device("cpu")
+        rehearse_all_reduce(partition, device, sum(self.sizes), senders, has_owners)
 
 
 class WeightedSum:

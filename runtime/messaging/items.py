@@ -109,9 +109,15 @@ def compress_message(
     node: int,
     index: int,
     minus: Array | None = None,
+    stays_on_device: bool = False,
 ) -> Message:
-    """Compress ``x [d]`` or ``x - minus``, with the random stream that the arguments identify."""
+    """Compress ``x [d]`` or ``x - minus``, with the random stream that the arguments identify.
+
+    A message that ``stays_on_device`` is a ``BlockMessage``, and has not been checked.
+    """
     generator = rng(seed, purpose, node, index) if compressor.draws else None
+    if stays_on_device:
+        return compressor._compress_to_blocks(x, minus, generator)
     if minus is None:
         return compressor.compress(x, generator)
     return compressor._compress_difference(x, minus, generator)

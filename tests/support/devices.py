@@ -10,6 +10,7 @@ A test file that parametrises ``name`` with ``DEVICES`` also imports ``simulate_
 For other processes, see ``count_in_children`` of ``child_devices``.
 """
 
+import os
 from contextlib import contextmanager, nullcontext
 from types import SimpleNamespace
 
@@ -32,6 +33,16 @@ def simulate_named_device(request):
     is_simulated = isinstance(name, str) and name in SIMULATED
     with simulate(name.partition(":")[0]) if is_simulated else nullcontext():
         yield
+
+
+def select_shared_gpu(rank, ranks):
+    """Select a rank's GPU for NCCL, and return its name. Ranks that share one pose as hosts."""
+    gpus = torch.cuda.device_count()
+    os.environ["NCCL_SOCKET_IFNAME"] = "lo"
+    if ranks > gpus:
+        os.environ |= {"NCCL_HOSTID": f"rank-{rank}", "NCCL_NET": "Socket"}
+    torch.cuda.set_device(rank % gpus)
+    return f"cuda:{rank % gpus}"
 
 
 def count_transfers():

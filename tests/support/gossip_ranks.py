@@ -70,6 +70,14 @@ METHODS = {
     "diloco": ("diloco(allreduce=ring)", True, 3),
     "custom": (Lazy(), False, 1),
 }
+# Further methods, whose messages stay on a GPU.
+ON_DEVICE = {
+    "motef-auto": ("motef-auto", True, 1),
+    "motef-auto, one bit": ("motef-auto(compressor=rotated1)", True, 1),
+    "motef-pairs": ("motef-pairs", True, 1),
+    "motef-pairs, int8": ("motef-pairs(compressor=int8)", True, 1),
+    "choco, int4": ("choco(gamma=0.5, compressor=int4)", True, 2),
+}
 # Further methods of the stored states, which are saved during a transfer.
 QUANTISED = {  # from format 3 on
     "allreduce, int8": ("allreduce(compressor=int8)", True, 1),
@@ -131,7 +139,7 @@ class Trainer:
     """One rank's model, data and optimiser, for the method of ``METHODS`` called ``name``."""
 
     def __init__(self, rank, name, graph, group=None, device="cpu"):
-        method, wraps, local_steps = (METHODS | STORED)[name]
+        method, wraps, local_steps = (METHODS | ON_DEVICE | STORED)[name]
         model, inputs, targets = make_problem(seed=rank)  # all must start from rank 0's model
         self.name = name
         self.model = model.to(device)

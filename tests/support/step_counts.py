@@ -3,21 +3,24 @@
 The model has the 148 tensors of GPT-2. ``shrink`` divides their entries, and the sizes of all
 pieces and buckets with them, so a small model has the operations of the real one.
 
-An operation is one that torch dispatches, unless it only allocates or makes a view. A
-``torch._foreach`` operation counts once. The host waits for each read from the device, for each
-upload that is not queued, and in each call of ``synchronize``.
+An operation is a kernel of a fused stage, or one that torch dispatches, unless that only allocates
+or makes a view. A ``torch._foreach`` operation counts once. The host waits for each copy to or from
+the device that is not queued, and in each call of ``synchronize``, except for an event that is
+older than what it has waited for already.
 """
 
 import math
 import threading
 from collections import Counter
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from importlib import import_module
+from itertools import count
 from unittest.mock import patch
 
 import simulated_device
 import torch
 import torch.distributed as dist
+from fused_costs import count_fused_stages
 from simulated_device import Event, SimulatedDevice
 from strict_group import open_strict_world
 from torch import nn
@@ -47,7 +50,12 @@ SIZES = {
     "algorithms.compression.rotated": ["DEVICE_PIECE"],
     "algorithms.compression.partition": ["DEVICE_CHUNK"],
     "core.parameter_vector": ["MIN_TRANSFER"],
-    "core.tensors": ["MAX_PINNED_BYTES", "MAX_DEVICE_PIECE"],
+    "core.tensors": [
+        "MAX_PINNED_BYTES",
+        "MAX_PARKED_BYTES",
+        "OVERLAPPED_BYTES",
+        "MAX_DEVICE_PIECE",
+    ],
     "runtime.allreduce.buckets": ["BUCKET_BYTES"],
     "runtime.distributed.model.fragments": ["SLICE_ENTRIES", "MAX_GPU_SLICE_ENTRIES"],
     "runtime.distributed.steppers.gradients": ["BUCKET_BYTES"],
@@ -80,6 +88,8 @@ class OperationCounter(TorchDispatchMode):
             return result
         is_like = name.startswith("new_") or name.endswith("_like")
         read = args[1:] if name in OVERWRITE or is_like else args
+        if name == "index_select":  # it reads only what it returns
+            read = result, args[2]
         written = args[0] if result is None else result
         self.operations += 1
         self.nbytes += sum(tensor.nbytes for tensor in list_tensors([read, written]))
@@ -115,8 +125,15 @@ class Counts:
             with self.lock:
                 self.totals.update(amounts)
 
+    def add_wait(self, moment):
+        """Count a wait for the work that this thread has queued up to a ``moment``."""
+        if moment > getattr(self.thread, "awaited", -1):
+            self.thread.awaited = moment
+            self.add(waits=1)
+
 
 COUNTS = Counts()
+MOMENTS = count()
 
 
 class CountingDevice(SimulatedDevice):
@@ -139,17 +156,21 @@ class CountingDevice(SimulatedDevice):
 
     def wait_for_stream(self):
         super().wait_for_stream()
-        COUNTS.add(waits=1)
+        COUNTS.add_wait(next(MOMENTS))
 
     def wait_for_device(self, device=None):
         super().wait_for_device(device)
-        COUNTS.add(waits=1)
+        COUNTS.add_wait(next(MOMENTS))
 
 
 class CountingEvent(Event):
+    def record(self, stream=None):
+        super().record(stream)
+        self.moment = next(MOMENTS)
+
     def synchronize(self):
         super().synchronize()
-        COUNTS.add(waits=1)
+        COUNTS.add_wait(self.moment)
 
 
 class RandomGradient(torch.autograd.Function):
@@ -179,14 +200,13 @@ class Model(nn.Module):
 
 
 def make_adamw(model):
-    """Return an AdamW whose own work is not counted."""
+    return torch.optim.AdamW(model.parameters(), lr=1e-4, fused=True)
 
-    class AdamW(torch.optim.AdamW):
-        def step(self, closure=None):
-            with COUNTS.paused():
-                return super().step(closure)
 
-    return AdamW(model.parameters(), lr=1e-4, fused=True)
+def leave_out_adam():
+    """Return a context in which AdamW's own work is not counted. AsGrad would spot a subclass."""
+    module = import_module("torch.optim.adam")
+    return patch.object(module, "adam", COUNTS.paused()(module.adam))
 
 
 def take_step(model, optimizer):
@@ -221,8 +241,8 @@ def count_steps(model, optimizer, steps, deals_batches=False):
     return Counter({name: total / steps for name, total in COUNTS.totals.items()})
 
 
-def count_step(rank, name, shrink):
-    """Return the mean counts of a step of one of the ``METHODS``. Restart the pool afterwards.
+def count_step(rank, name, shrink, is_fused=True):
+    """Return the first rank's mean counts in a step of one of the ``METHODS``. Restart the pool.
 
     Bytes are in float32 models, and ``memory`` is the peak beyond the weights, their gradients and
     the optimiser's state.
@@ -230,13 +250,16 @@ def count_step(rank, name, shrink):
     options, steps = METHODS[name]
     if name == "DDP":
         return count_ddp(rank, shrink, steps)
-    return count_method(rank, name, shrink, steps, **options)
+    add = None if rank else COUNTS.add
+    with count_fused_stages(add, COUNTS.paused) if is_fused else nullcontext():
+        return count_method(rank, name, shrink, steps, **options)
 
 
 def count_method(rank, algorithm, shrink, steps=4, **options):
     with (
         patch.multiple(simulated_device, SimulatedDevice=CountingDevice, Event=CountingEvent),
         shrink_pieces(shrink),
+        leave_out_adam(),
         open_strict_world() as device,
     ):
         model = Model(shrink, "cuda:1")
@@ -264,7 +287,7 @@ def count_ddp(rank, shrink, steps=4):
     model = Model(shrink, "cpu")
     model_bytes = sum(parameter.nbytes for parameter in model.parameters())
     wrapped = nn.parallel.DistributedDataParallel(model, bucket_cap_mb=25 / shrink)
-    with Mode():
+    with Mode(), leave_out_adam():
         counts = count_steps(wrapped, make_adamw(model), steps)
     counts["device_bytes"] /= model_bytes
     buckets = wrapped.reducer._get_zeros_like_grad_buckets()

@@ -24,7 +24,7 @@ from offbeat.core.deadline import check_deadline, get_deadline_s
 from offbeat.core.errors import ConfigError
 from offbeat.core.limits import check_memory
 from offbeat.core.missing_gradients import drop_zero_gradients
-from offbeat.core.tensors import is_tensor, to_device, to_numpy
+from offbeat.core.tensors import Download, is_tensor, to_device, to_numpy
 from offbeat.workers.run_progress import RunProgress
 from offbeat.workers.schedules import LRSchedule, ScheduledRates, TorchSchedulerRates
 from offbeat.workers.tasks.contract import Task
@@ -41,10 +41,10 @@ from offbeat.workers.work.optimizers.builtin import SGD
 from offbeat.workers.work.optimizers.master_weights import is_of_torch, update_masters
 from offbeat.workers.work.optimizers.moments import convert_states
 from offbeat.workers.work.optimizers.momentum import Measurement, StepChanges, StepForm
-from offbeat.workers.work.optimizers.pending_sample import PendingSample, start_sample_copy
 from offbeat.workers.work.optimizers.step_length import (
     METER,
     EntrySample,
+    PendingSample,
     StepMeter,
     StepOptions,
     defer_meter_updates,
@@ -377,11 +377,11 @@ class TorchSteps(LocalSteps):
         """Start to copy the sampled entries of each vector to the host."""
         if self.device.type == "cpu":
             rows = [to_numpy(vector)[self._sample.positions] for vector in vectors]
-            return PendingSample(options, torch.from_numpy(np.stack(rows)), None)
+            return PendingSample(options, Download([np.stack(rows)]))
         if self._positions is None or self._positions.device != self.device:
             self._positions = to_device(self._sample.positions, self.device)
         values = torch.stack([self._load(vector)[self._positions] for vector in vectors])
-        return start_sample_copy(options, values)
+        return PendingSample(options, Download([values]))
 
     def _step_optimizer(
         self,

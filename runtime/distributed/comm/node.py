@@ -32,6 +32,9 @@ class NodeTransport(Protocol):
 
     index: int
 
+    @property
+    def sends_from_device(self) -> bool: ...
+
     def post(
         self, key: Hashable, outgoing: Outgoing, senders: Sequence[int], width: int
     ) -> Any: ...
@@ -137,12 +140,17 @@ class DistributedNode(SynchronousNode):
         for key in list(self._in_flight):
             self._transport.finish(self._in_flight.pop(key))
 
+    def check_sent(self) -> None:
+        """Raise NotFinite if it has sent such a message before its host could know that."""
+
+    def _list_in_flight(self) -> dict[tuple[int, str], Outgoing]:
+        return {key: dict(exchange.outgoing) for key, exchange in self._in_flight.items()}
+
     def _node_state(self) -> dict[str, Any]:
         """Each rank stores what it is sending, so that it need not wait for what it receives."""
         state = super()._node_state()
         if self._in_flight:
-            sending = {key: dict(exchange.outgoing) for key, exchange in self._in_flight.items()}
-            state["in_flight"] = dump_state(sending)
+            state["in_flight"] = dump_state(self._list_in_flight())
         if self._by_parts is not None:
             state["errors"] = dump_state(self._by_parts.state())
         return state

@@ -232,6 +232,11 @@ class Transport:
         self._posted = _unfinished[weakref.ref(self)] = []
         system.call_at_exit_of_child(_drain_at_exit)
 
+    @property
+    def sends_from_device(self) -> bool:
+        """Whether tensors on the model's GPU travel without a copy to the host."""
+        return self.device == self.model_device and self.device.type != "cpu"
+
     def post(
         self,
         key: Hashable,

@@ -21,7 +21,7 @@ from torch.optim import Optimizer
 
 from offbeat.core.array_types import Array
 from offbeat.core.parameter_vector import get_local
-from offbeat.core.tensors import to_numpy
+from offbeat.core.tensors import Download, apply_to_each, to_numpy
 from offbeat.runtime.distributed.comm.collectives import unobserved
 from offbeat.runtime.distributed.comm.ranks import Ranks
 from offbeat.runtime.distributed.model.optimizer_set import (
@@ -35,11 +35,11 @@ from offbeat.runtime.distributed.steppers.rounded_weights import keeping_remaind
 from offbeat.runtime.distributed.steppers.whole_steps import WholeSteps
 from offbeat.workers.work.optimizers.moments import DDP, convert_states, is_quantised
 from offbeat.workers.work.optimizers.momentum import StepChanges, StepForm
-from offbeat.workers.work.optimizers.pending_sample import PendingSample, start_sample_copy
 from offbeat.workers.work.optimizers.short_steps import has_known_steps, has_sparse_updates
 from offbeat.workers.work.optimizers.step_length import (
     METER,
     EntrySample,
+    PendingSample,
     StepMeter,
     StepOptions,
     add_past_steps,
@@ -124,6 +124,8 @@ class ChangedSteps:
             each parameter that an optimiser has stepped.
         whole_steps: The gradients and the last steps of the optimisers that take whole steps.
         has_hooks: Whether the script of any replica has step hooks, which need whole steps.
+        known_sample: The gradient's entries at ``sample_positions`` as one row, if the host has
+            them. A meter then need not wait for the device.
     """
 
     def __init__(
@@ -146,7 +148,13 @@ class ChangedSteps:
         self.look_ahead: dict[int, float] = {}
         self.whole_steps = WholeSteps(parameters, changes.parts)
         self.has_hooks = False
+        self.known_sample: np.ndarray | None = None
         self.reset()
+
+    @property
+    def sample_positions(self) -> np.ndarray | None:
+        """Where the meters read a gradient of the whole model; None if there are no meters."""
+        return None if self._sampler is None else self._sampler.sample.positions
 
     def reset(self) -> None:
         """Forget all measurements, as in a new run."""
@@ -188,7 +196,7 @@ class ChangedSteps:
         if self._forms.get(key) is StepForm.WHOLE:
             self._step_whole(key, optimizer)
             return
-        changes = self._measure(key, optimizer, vectors)
+        changes = self._measure(key, optimizer, vectors, self.known_sample)
         keeps_remainders = self._is_measuring and self._parameters.is_rounded
         with (
             changes.apply_to(optimizer) as factors,
@@ -237,7 +245,9 @@ class ChangedSteps:
         last = self._last_changes.get(optimizer, changes)
         return last if last.form is changes.form else changes
 
-    def _measure(self, key: str, optimizer: Optimizer, vectors: Sequence[Array]) -> StepChanges:
+    def _measure(
+        self, key: str, optimizer: Optimizer, vectors: Sequence[Array], sample: Array | None = None
+    ) -> StepChanges:
         """Return the changes for this step, and start to read the sample for the next one."""
         changes = self._get_changes(key)
         if self._sampler is None or not self._is_measuring:
@@ -252,10 +262,10 @@ class ChangedSteps:
                 self._add_past_steps(optimizer, options, self._states[key])
         meter = self._update_meter(key)
         if options is not None:
-            self._pending[key] = start_sample_copy(options, self._sampler.read(vectors))
+            sample = self._sampler.read(vectors) if sample is None else sample
+            self._pending[key] = PendingSample(options, Download([sample]))
         if (scale := meter.find_gradient_scale(options)) != 1:
-            for gradient in self._parameters.list_gradients(own):
-                gradient.mul_(scale)
+            apply_to_each("mul_", self._parameters.list_gradients(own), scale)
         self._last_changes[optimizer] = meter.adjust(changes, options)
         return self._last_changes[optimizer]
 

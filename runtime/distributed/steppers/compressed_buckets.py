@@ -59,6 +59,8 @@ class CompressedBuckets:
         self._wire = transport.open_for_threads() if self._has_thread else transport
         array_dtype = dtype_of(torch.empty(0, dtype=dtype))
         owners = count_owners(transport, island)
+        adds_on_device = self._wire.device.type != "cpu"
+        layout.prepare_device(array_dtype, len(transport.ranks) * adds_on_device)
         self._means: dict[int, PartitionedMean] = {}
         for number, bucket in layouts.items():
             partition = bucket.make_partition(bucket.sizes, array_dtype, owners)

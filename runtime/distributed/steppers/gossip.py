@@ -21,6 +21,7 @@ from offbeat.core.array_types import Array
 from offbeat.core.errors import ComputeError, ConfigError, make_divergence_error
 from offbeat.core.tensors import is_finite, is_tensor, to_numpy
 from offbeat.runtime.distributed.comm.overlapping_node import OverlappingNode
+from offbeat.runtime.distributed.comm.rehearsed_node import rehearse_node
 from offbeat.runtime.distributed.model.fields import find_fields
 from offbeat.runtime.distributed.model.fragments import Fragment
 from offbeat.runtime.distributed.rounds.notes import UNKNOWN_SPEED
@@ -129,6 +130,7 @@ class GossipStepper(RoundStepper):
                 changes, context.optimizers, setup.parameters, ranks, ranks.leads_island
             )
         transport.attach(self)
+        rehearse_node(self._copy_settings(), setup.parameters, transport.index)
         self._has_started = transport.can_change  # then each graph starts from the parameters
         if not transport.can_change:
             self._make_node()
@@ -260,17 +262,24 @@ class GossipStepper(RoundStepper):
             node.network.override_rate("work_lr" if has_optimizer else "lr", float(lr))
         if not node.is_contribution_mean:
             self._connection.exchanges.count_exchange()
-        try:
+        with self._explaining_divergence(gradients):
             self._wait_for_exchange()
             node.accept(tuple(gradients))
+        if node.postpones:
+            self._wait_for_thread = self._transport.start_exchange(node)
+        self._share_progress()
+
+    @contextmanager
+    def _explaining_divergence(self, gradients: Gradients = ()) -> Iterator[None]:
+        """Turn a compressor's error into Diverged, if the model or the ``gradients`` are why."""
+        node = self.node
+        try:
+            yield
         except ConfigError:
             if all(map(is_finite, (node.node.x, *_list_pieces(gradients)))):
                 raise
             what = f"the model or the gradient of rank {dist.get_rank()}"
             raise make_divergence_error(what, f"in round {node.round}") from None
-        if node.postpones:
-            self._wait_for_thread = self._transport.start_exchange(node)
-        self._share_progress()
 
     def _wait_for_exchange(self) -> None:
         wait, self._wait_for_thread = self._wait_for_thread, None
@@ -343,6 +352,9 @@ class GossipStepper(RoundStepper):
 
     def settle(self) -> None:
         self._catch_up()
+        if self._has_node:
+            with self._explaining_divergence():
+                self.node.check_sent()
 
     def finish_meeting(self) -> None:
         self._transport.finish_meeting()

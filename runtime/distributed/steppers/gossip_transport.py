@@ -56,11 +56,13 @@ class GossipTransport(ABC):
     If the members can change, every call that waits may raise GraphOutdated, as may the node.
 
     Attributes:
+        index: This node's number in the graph of all members.
         can_change: Whether machines may leave and come, so that a run has several graphs.
         sync_rounds: The number of the node's rounds between two calls of ``start_sync``, or 0 for
             no such calls. No node can be that far ahead of another, so none waits for the result.
     """
 
+    index: int
     can_change = False
     sync_rounds = 0
 

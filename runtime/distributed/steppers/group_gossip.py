@@ -7,6 +7,7 @@ import torch
 from torch import Tensor
 
 from offbeat.runtime.distributed.comm.connection import GroupConnection
+from offbeat.runtime.distributed.comm.device_node import make_script_node
 from offbeat.runtime.distributed.comm.groups import has_gloo
 from offbeat.runtime.distributed.comm.overlapping_node import OverlappingNode, can_overlap
 from offbeat.runtime.distributed.rounds.notes import Speed
@@ -27,6 +28,7 @@ class GroupGossip(GossipTransport):
         self._setup = setup
         self._connection = connection
         self._transport = self._node_transport = connection.transport
+        self.index = connection.transport.index
         if shares_speeds:
             self.sync_rounds = estimate_largest_lead(setup.network_settings.topology) + 1
             # On the group itself, NCCL would hold back all later messages until the sum has ended.
@@ -40,7 +42,7 @@ class GroupGossip(GossipTransport):
         if postpones:  # the waits of the node's thread are not the script's
             self._node_transport = copy(self._transport)
             self._node_transport.waited_for = self._transport.waited_for.copy()
-        node = OverlappingNode(network, self._node_transport, postpones)
+        node = make_script_node(network, self._node_transport, postpones)
         node.is_contribution_mean = self._setup.averages_gradients
         node.counts = self._connection.counts
         return node

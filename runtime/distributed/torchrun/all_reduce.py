@@ -126,6 +126,7 @@ class GlooMean:
         self._transport = transport
         self.layout = layout
         self._memory = MeanMemory(layout, dtype)
+        layout.prepare_device(dtype)
         owners = count_owners(transport, island)
         self.means = [
             PartitionedMean(transport, layout.make_partition(bucket.sizes, dtype, owners), island)

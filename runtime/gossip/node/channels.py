@@ -12,6 +12,7 @@ in, whatever was in transit (after the flow updating of Jesus, Baquero and Almei
 The public attribute names of the channel classes are checkpoint keys.
 """
 
+import sys
 from abc import abstractmethod
 from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
 from functools import partial
@@ -19,11 +20,14 @@ from typing import Any, NoReturn
 
 import numpy as np
 
-from offbeat.algorithms.compression.arrays import add_values, allocate_like
+from offbeat.algorithms.compression.arrays import allocate_like
+from offbeat.algorithms.compression.block_messages import BlockMessage
+from offbeat.algorithms.compression.compiled import NO_FLOATS
 from offbeat.algorithms.gossip import Channel, NeighbourChannel
 from offbeat.algorithms.gossip.contract import PairChannel
 from offbeat.core.array_types import Array
 from offbeat.core.errors import ConfigError, PeerError
+from offbeat.core.fused import is_fusing_forced
 from offbeat.core.tensors import dtype_of, get_device, get_namespace, has_float64, is_tensor
 from offbeat.runtime.gossip.node.formulas import (
     Formula,
@@ -37,21 +41,23 @@ from offbeat.runtime.gossip.node.formulas import (
 from offbeat.runtime.gossip.node.method_node import ChannelState, MethodNode
 from offbeat.runtime.gossip.node.network import LocalView, Network
 from offbeat.runtime.messaging.items import (
+    CodedVector,
     DecodedItem,
     Item,
     PackedVector,
     add_vector,
     compress_message,
     decode_items,
+    encode_item,
     load_vector,
 )
 from offbeat.runtime.messaging.vectors import NOTHING, copy_vector
 
 WEIGHT_STEPS = 2**22  # multiples of its inverse add up exactly in float32
 
-Compress = Callable[..., tuple[PackedVector, bytes]]
+Compress = Callable[..., tuple[PackedVector, bytes | CodedVector]]
 """Takes a value, a message index, and optionally a receiver and a vector ``minus`` to subtract.
-Returns the message and its bytes."""
+Returns the message, and its bytes or the item that will have them."""
 
 Outgoing = dict[int, Any]
 """By receiver: compressed bytes, a vector on the node's device, or None."""
@@ -88,6 +94,10 @@ class ChannelEnd(ChannelState):
         """Return the length of what ``send`` gives every neighbour; None if it may vary."""
         return None
 
+    def has_value(self) -> bool:
+        """Return whether the next ``send`` has anything for a neighbour, if there is one."""
+        return self.value is not None
+
     def mix(self) -> Array:
         if isinstance(self.mixed, Formula):
             compute_together({**self.take_updates(), self.mixed: None})
@@ -111,6 +121,8 @@ class ChannelEnd(ChannelState):
 
     def state(self) -> dict[str, Any]:
         self._private.clear()  # the state refers to the vectors, so the next change copies them
+        if isinstance(frame := getattr(self, "frame", None), CodedVector):
+            self.frame: Any = encode_item(frame)
         return super().state()
 
     def _make_private(self, key: Hashable, vector: Array, like: Array) -> Array:
@@ -155,7 +167,7 @@ class ValueChannel(ChannelEnd):
         super().__init__(conserved)
         self._compress = compress
         self.count = 0  # of publications
-        self.frame: Any = None  # the item to send
+        self.frame = None  # the item to send
 
     def start(self, value: Array) -> None:
         self.value = value if self._compress is None else self.publish(value)
@@ -171,6 +183,9 @@ class ValueChannel(ChannelEnd):
 
     def send(self, view: LocalView, reopened: Sequence[int]) -> Outgoing:
         return dict.fromkeys(view.shares, self.frame)
+
+    def has_value(self) -> bool:
+        return self.frame is not None
 
     def get_dense_length(self) -> int | None:
         if self._compress is not None:
@@ -216,7 +231,7 @@ class PublicCopyChannel(ChannelEnd):
         self.first: Array = NOTHING  # the copy of a neighbour that has sent nothing yet
         self.h: Any = None  # [d], this node's public copy; None before the first publication
         self.q: Array | PackedVector | None = None  # the compressed difference in transit
-        self.frame: Item = None  # its bytes
+        self.frame = None  # its bytes
         self.copies: dict[int, Array] = {}  # by neighbour
 
     def start(self, value: Array) -> None:
@@ -230,6 +245,9 @@ class PublicCopyChannel(ChannelEnd):
             return None  # type: ignore[return-value]
         assert self.q is not None
         return self.h + self._load(self.q)
+
+    def has_value(self) -> bool:
+        return self.q is not None or self._unsent is not None
 
     def _compress_unsent(self) -> None:
         value, self._unsent = self._unsent, None
@@ -503,23 +521,31 @@ class PairEnd(ChannelEnd):
         Both ends add in the same order, so that their references stay bitwise equal. A device
         decodes each message once. The host's compiled loops are faster than a further pass.
         """
-        order = 1 if self._index < j else -1
-        reference, pieces = self.references.get(j), None
-        if is_tensor(reference) and isinstance(mine, PackedVector):
-            reference = self.references[j] = self._make_private(j, reference, reference)
-            pieces = mine.message._iter_row(reference)
-        if reference is None or pieces is None:
-            if self._has_references:
-                self._move_reference(j, *(mine, theirs)[::order])
-            difference = self._load_copy(theirs)
-            add_vector(difference, mine, -1.0)
-            return difference
+        is_first, reference = self._index < j, self.references.get(j)
+        if (reference is not None or not self._has_references) and (
+            pair := self._find_blocks(mine, theirs)
+        ):
+            if reference is not None:
+                reference = self.references[j] = self._make_private(j, reference, reference)
+            return pair[1].subtract(pair[0], reference, not is_first)
+        if self._has_references:
+            self._move_reference(j, *((mine, theirs) if is_first else (theirs, mine)))
         difference = self._load_copy(theirs)
-        for entries, own in pieces:
-            for values in (own, difference[entries])[::order]:
-                add_values(reference[entries], values, 0.5)
-            add_values(difference[entries], own, -1.0)
+        add_vector(difference, mine, -1.0)
         return difference
+
+    def _find_blocks(self, *messages: Array | PackedVector) -> list[BlockMessage]:
+        """Return the messages on the device, if all have the same code there; else none."""
+        is_worthwhile = self._device is not None or is_fusing_forced()
+        if not (is_worthwhile and all(isinstance(one, PackedVector) for one in messages)):
+            return []
+        like = (
+            NO_FLOATS
+            if self._device is None
+            else sys.modules["torch"].empty(0, device=self._device)
+        )
+        found: list[Any] = [one.message._as_blocks(like) for one in messages]  # type: ignore[union-attr]
+        return found if all(found) and found[0].code == found[1].code else []
 
     def _move_reference(
         self, j: int, first: Array | PackedVector, second: Array | PackedVector
@@ -674,6 +700,8 @@ class NodeChannels(MethodNode):
         seed = network.seed
         self._is_builtin = network.is_builtin
         self._is_elementwise = network.is_elementwise
+        self._keeps_on_device = False
+        self._has_sent: dict[str, bool] = {}
         if not is_tensor(x):
             method.compressor._prepare(len(x), x.dtype)
             if network.is_elementwise:
@@ -682,13 +710,13 @@ class NodeChannels(MethodNode):
         def make_end(name: str, channel: Channel) -> ChannelEnd:
             def compress(
                 value: Array, index: int, to: int | None = None, minus: Array | None = None
-            ) -> tuple[PackedVector, bytes]:
+            ) -> tuple[PackedVector, bytes | CodedVector]:
                 own_stream = i if to is None else i * n + to
                 stream = 0 if channel.shared else own_stream
-                message = compress_message(
-                    method.compressor, value, seed, f"compress {name}", stream, index, minus
-                )
-                return PackedVector(message), message.encode()[0]
+                given = method.compressor, value, seed, f"compress {name}", stream, index, minus
+                message = compress_message(*given, self._keeps_on_device)
+                item = CodedVector(NOTHING, message)
+                return PackedVector(message), item if self._keeps_on_device else item.frame
 
             conserved = channel.conserved and closes
             if isinstance(channel, NeighbourChannel):
@@ -718,6 +746,14 @@ class NodeChannels(MethodNode):
         for end in self._lines.values():
             end._compresses_late = True
 
+    def keep_messages_on_device(self) -> None:
+        """Let ``outbox`` return ``CodedVector`` items, whose messages may not be finite."""
+        self._keeps_on_device = True
+
+    def has_sent(self, channel: str) -> bool:
+        """Return whether the channel's last ``outbox`` had a value, if only for no neighbour."""
+        return self._has_sent[channel]
+
     def _read_mix(self, channel: str) -> Any:
         return self._lines[channel].mixed
 
@@ -735,6 +771,7 @@ class NodeChannels(MethodNode):
             names: The channels to send; by default all. The items of the others are None.
         """
         self.end_start_phase()
+        self._has_sent |= {name: self._lines[name].has_value() for name in names or self._lines}
         sent = [
             end.send(view, reopened) if names is None or name in names else {}
             for name, end in self._lines.items()

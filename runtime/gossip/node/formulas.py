@@ -3,25 +3,34 @@
 NumPy and torch read and write all of a vector for every ``+`` and ``*``, and allocate another. A
 ``Formula`` only notes them. ``compute_together`` then makes the same calls on one slice after
 another, with intermediate results in a few short buffers. On the host a compiled loop makes them
-if it can. The numbers are bitwise the same.
+if it can, and on a GPU a fused kernel. The numbers are bitwise the same.
 
 >>> x = np.arange(3.0)
 >>> compute(2 * Formula(x) + x)
 array([0., 3., 6.])
 """
 
+import operator
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from itertools import accumulate, pairwise
 from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.lib.mixins import NDArrayOperatorsMixin
 
-from offbeat.algorithms.compression.arrays import allocate_like
+from offbeat.algorithms.compression.arrays import allocate_like, as_type, cast
 from offbeat.algorithms.compression.compiled import Loop, is_plain, load_loop
 from offbeat.core.array_types import Array
-from offbeat.core.tensors import concatenate, dtype_of, get_namespace, is_tensor
+from offbeat.core.fused import ALIGNMENT, may_fuse, run_stage
+from offbeat.core.tensors import (
+    choose_device_piece,
+    concatenate,
+    dtype_of,
+    get_namespace,
+    is_tensor,
+)
 
 SLICE_SIZE = 2**17  # entries; smaller slices fit a faster cache, but lose more time in Python
 DEVICE_SLICE_SIZE = 2**21  # at least; a GPU is done with fewer before the next call reaches it
@@ -33,6 +42,32 @@ PROGRAM_LOADING_ENTRIES = 2**22  # shorter vectors need less memory than numba i
 COPY = np.positive  # also converts to the type of its result
 # In the order of their numbers in the compiled loop. The next number is a copy of float64.
 PROGRAM_FUNCTIONS = np.add, np.subtract, np.multiply, np.divide, COPY
+FUSED_OPERATORS = {np.add: "add", np.subtract: "sub", np.multiply: "mul", COPY: "copy"}
+
+
+@dataclass(frozen=True)
+class Program:
+    """Formulas without their vectors and numbers. Each line's result follows those in one list.
+
+    Attributes:
+        lines: An operator, the places of its operands in that list, and the type of its result.
+        results: The places of the vectors that are wanted.
+    """
+
+    lines: tuple[tuple[str, tuple[int, ...], str], ...]
+    results: tuple[int, ...]
+
+
+def run_program(program: Program, inputs: tuple[Any, ...]) -> tuple[Any, ...]:
+    """Return the results of a ``program`` for these vectors and numbers. It is a fused stage."""
+    values = list(inputs)
+    for name, places, dtype in program.lines:
+        operands = [values[place] for place in places]
+        if name == "copy":
+            values.append(cast(operands[0], dtype))
+        else:
+            values.append(as_type(getattr(operator, name)(*operands), dtype))
+    return tuple(values[place] for place in program.results)
 
 
 class Pieces:
@@ -210,12 +245,49 @@ def compute_together(targets: Targets) -> None:
         if (one := operations.get(formula)) is not None
     }
     first = next(iter(results.values()))
-    loop = None if is_tensor(first) else load_program_loop(len(first), first.dtype)
-    calls = _plan_calls(operations, results, may_overlap=loop is None)
-    if loop is None or not _run_compiled(loop, calls, len(first)):
-        _run_in_slices(calls, first)
+    is_fusable = all(one.function in FUSED_OPERATORS for one in operations.values())
+    if is_fusable and may_fuse(first, len(first)):
+        _run_fused(operations, results)
+    else:
+        loop = None if is_tensor(first) else load_program_loop(len(first), first.dtype)
+        calls = _plan_calls(operations, results, may_overlap=loop is None)
+        if loop is None or not _run_compiled(loop, calls, len(first)):
+            _run_in_slices(calls, first)
     for formula, vector in results.items():
         formula.source = vector
+
+
+def _run_fused(operations: Mapping[Formula, Operation], results: Mapping[Formula, Array]) -> None:
+    """Compute the ``results`` by one ``Program``, which is compiled once for all of its kind."""
+    operands = [x for operation in operations.values() for x in operation.operands]
+    given = {id(x.source): x.source for x in operands if _is_given(x, operations)}
+    numbers = [float(x) for x in operands if not isinstance(x, Formula)]
+    places: dict[object, int] = {key: place for place, key in enumerate(given)}
+    places |= {one: place for place, one in enumerate(operations, len(given) + len(numbers))}
+    number_places = iter(range(len(given), len(given) + len(numbers)))
+
+    def locate(x: Any) -> int:
+        if not isinstance(x, Formula):
+            return next(number_places)
+        return places[x if x in operations else id(x.source)]
+
+    lines = tuple(
+        (FUSED_OPERATORS[one.function], tuple(map(locate, one.operands)), one.dtype.name)
+        for one in operations.values()
+    )
+    program = Program(lines, tuple(places[formula] for formula in results))
+    size = len(next(iter(results.values())))
+    step = -(-choose_device_piece(size, DEVICE_SLICE_SIZE) // ALIGNMENT) * ALIGNMENT
+    for start in range(0, size, step):
+        part = slice(start, min(start + step, size))
+        vectors = given | {id(vector): vector for vector in results.values()}
+        columns = {key: vector[part][:, None] for key, vector in vectors.items()}
+        arguments = program, (*(columns[key] for key in given), *numbers)
+        run_stage(run_program, arguments, [columns[id(vector)] for vector in results.values()])
+
+
+def _is_given(x: object, operations: Mapping[Formula, Operation]) -> bool:
+    return isinstance(x, Formula) and x not in operations
 
 
 def _run_in_slices(calls: Sequence[Call], like: Array) -> None:

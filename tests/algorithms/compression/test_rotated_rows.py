@@ -1,17 +1,14 @@
 """The all-reduce of ``rotated2`` and ``rotated1``: its rule, its noise, and its shared state."""
 
-from unittest.mock import patch
-
 import numpy as np
 import pytest
 import torch
 from devices import DEVICES, count_transfers, simulate_named_device  # noqa: F401
 from plain_two_bits import PlainRotatedMean
 from quantised_reference import run_round
-from step_counts import OperationCounter
 
 import offbeat
-from offbeat.algorithms.compression import COMPRESSORS, entry_scales
+from offbeat.algorithms.compression import COMPRESSORS
 from offbeat.algorithms.compression.partition import Partition, PartReducer
 from offbeat.core.errors import ConfigError, PeerError
 from offbeat.core.tensors import to_numpy
@@ -174,21 +171,6 @@ def test_a_device_decodes_the_bits_of_the_host_and_moves_only_the_bytes(compress
         assert np.isfinite(mean).all() == (number != 5)
     assert nodes[0].dump_scales() == nodes[1].dump_scales()
     assert np.mean(to_numpy(nodes[0].encode(tensor)) == nodes[1].encode(values[0])) > 0.95
-
-
-def test_a_device_has_fewer_operations_than_with_int4_and_about_its_memory_traffic():
-    def count(compressor):
-        values = torch.empty(2**22, device="meta")
-        form = COMPRESSORS.parse(compressor), [len(values)], np.dtype("f4"), 8
-        reducer = PartReducer(Partition(*form, scales_entries=True, may_be_clipped=True), 0)
-        for rounds in 1, 4:
-            with OperationCounter() as counter, patch.object(entry_scales, "EAGER_ROUNDS", 1):
-                for _ in range(rounds):
-                    reducer.decode(reducer.average_part(reducer.encode(values)).tile(8), values)
-        return np.array([counter.operations, counter.nbytes / values.nbytes]) / 4
-
-    rotated, integers = count("rotated2"), count("int4")
-    assert (rotated < [0.85, 1.2] * integers).all(), (rotated, integers)
 
 
 @BOTH

@@ -34,9 +34,9 @@ TRANSFERS = {
     "scaled-sign": (1 / 32, 0, 1 / 32),
     "layerwise(scaled-sign)": (1 / 32, 0, 1 / 32),
     "absmax(8)": (0.25, 0, 0.25),
-    "absmax(4)": (0.125, 0, 0.25),  # the host unpacks a row as short as this
+    "absmax(4)": (0.125, 0, 0.125),
     "int8": (33 / 128, 0, 33 / 128),
-    "int4": (17 / 128, 0, 33 / 128),
+    "int4": (17 / 128, 0, 17 / 128),
     "int1": (6 / 128, 0, 5 / 128),  # the mean of a block leaves the device as float64
     "rotated1": (5 / 128, 0, 5 / 128),
     "bf16": (0.5, 0, 0.5),

@@ -31,6 +31,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from offbeat.core.tensors import Download
 from offbeat.workers.work.optimizers.momentum import (
     Measurement,
     StepChanges,
@@ -118,6 +119,17 @@ class StepOptions(NamedTuple):
     beta: float | None
     corrects_start: bool = False
     lr: float = 0.0
+
+
+class PendingSample(NamedTuple):
+    """A step's sampled entries, which leave a GPU while that goes on, and the step's options."""
+
+    options: StepOptions
+    values: Download
+
+    def read_values(self) -> NDArray:
+        """Return the values. This waits for their copy, but not for what was queued after it."""
+        return self.values.wait()[0]
 
 
 def read_step_options(

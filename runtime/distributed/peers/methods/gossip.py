@@ -21,6 +21,7 @@ from offbeat.algorithms.base import get_method_name
 from offbeat.core.errors import ConfigError, make_divergence_error
 from offbeat.core.tensors import is_finite, is_tensor, to_numpy
 from offbeat.runtime.allreduce.buckets import Layout
+from offbeat.runtime.distributed.comm.device_node import make_script_node
 from offbeat.runtime.distributed.comm.overlapping_node import OverlappingNode, can_overlap
 from offbeat.runtime.distributed.model.parameters import LoopModel
 from offbeat.runtime.distributed.peers.methods.graph_calls import GraphCalls
@@ -119,6 +120,7 @@ class MachineGossip(GossipTransport, RoundMethod[CallResult]):
         self._divider = divider
         self.sync_rounds = choose_sync_rounds(setup)
         self._rounds = rounds = open_rounds(self)
+        self.index = rounds.index
         # A node waits for each SYNC before it starts the next, which bounds its lead.
         messages = NeighbourMessages(max_unread=MAX_POSTS * (2 * self.sync_rounds + 2))
         updates = GraphUpdates(Layout(None, rounds.processes.sizes), rounds.index, messages)
@@ -155,7 +157,7 @@ class MachineGossip(GossipTransport, RoundMethod[CallResult]):
         self._transport = GraphTransport(self._calls)
         has_thread = self._rounds.processes.size == 1  # only a machine's first process has one
         postpones = may_overlap and has_thread and can_overlap(network)
-        return OverlappingNode(network, self._transport, postpones)
+        return make_script_node(network, self._transport, postpones)
 
     # -- Steps -----------------------------------------------------------------------------------
 

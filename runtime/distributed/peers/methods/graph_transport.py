@@ -41,6 +41,8 @@ class GraphTransport:
         index: This machine's node number in the graph.
     """
 
+    sends_from_device = False
+
     def __init__(self, calls: GraphCalls) -> None:
         self._calls = calls
         self._rounds = calls.rounds

@@ -46,6 +46,8 @@ class PeerRounds:
         return self._session.applied.version
 
     def use_updates(self, updates: Updates) -> None:
+        for layout in updates.layouts if self.processes.is_leader else ():
+            layout.prepare_device(self.processes.dtype)
         self._session.updates = updates
 
     @property

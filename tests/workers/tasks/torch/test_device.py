@@ -5,13 +5,14 @@ Without a GPU, the devices are simulated; see ``simulated_device``.
 
 import sys
 from functools import partial
-from types import SimpleNamespace
+from unittest.mock import patch
 
 import numpy as np
 import pytest
 import torch
 from devices import DEVICES, SIMULATED, simulate_named_device  # noqa: F401
 from servers import METHODS, N, make
+from simulated_device import Event, simulate
 
 import offbeat
 from offbeat.algorithms.compression import decode
@@ -275,37 +276,12 @@ def test_a_non_finite_update_on_a_device_is_reported_as_a_nan_loss(name):
     assert np.isfinite(decode([result.payload], task.dim).dense()).all()
 
 
-def test_gpu_results_are_fetched_through_pinned_memory_after_a_sync(monkeypatch):
-    done = []
-    real = torch.empty
-
-    class FakeGpuTensor:
-        device = SimpleNamespace(type="cuda")
-        shape = (3,)
-        dtype = torch.float32
-        nbytes = 12
-
-    class FakePinnedTensor:
-        def copy_(self, x, non_blocking):
-            done.append(("copy", non_blocking))
-
-        def cpu(self):
-            return self
-
-        def numpy(self):
-            done.append("read")
-            return np.ones(3, np.float32)
-
-    def empty(size, dtype, pin_memory):
-        done.append(("locked", pin_memory))
-        return FakePinnedTensor() if pin_memory else real(size, dtype=dtype)
-
-    stream = SimpleNamespace(synchronize=lambda: done.append("awaited"))
-    monkeypatch.setattr(torch, "empty", empty)
-    monkeypatch.setattr(tensors, "is_tensor", lambda x: True)
-    monkeypatch.setattr(torch.cuda, "current_stream", lambda device: stream)
-    assert tensors.to_numpy(FakeGpuTensor()).tolist() == [1, 1, 1]
-    assert done == [("locked", True), ("copy", True), "awaited", "read"]
+def test_gpu_results_are_fetched_through_pinned_memory_after_a_sync():
+    with simulate("cuda") as simulated, patch.object(Event, "synchronize", autospec=True) as wait:
+        download = tensors.Download([torch.ones(3, device="cuda:1")])
+        assert (simulated.pinned_sizes, wait.call_count) == ([12], 0)
+        assert download.wait()[0].tolist() == [1, 1, 1]
+        assert wait.call_count == 1
     assert not tensors.allocate_host(3, torch.float32, torch.device("cpu")).is_pinned()
 
 

@@ -178,10 +178,11 @@ def test_all_buffers_are_read_in_two_copies(name):
 # -- Memory ------------------------------------------------------------------------------------
 
 
-def test_large_blocks_are_not_pinned(monkeypatch):
+def test_a_large_block_is_pinned_in_pieces(monkeypatch):
+    monkeypatch.setattr(tensors, "OVERLAPPED_BYTES", 400)
     monkeypatch.setattr(tensors, "MAX_PINNED_BYTES", 400)
     with simulate("cuda") as simulated:
-        for shape, pinned in (((100,), [400, 400]), ((4, 100), [])):
+        for shape, pinned in (((100,), [400, 400]), ((5, 50), [400, 400, 200] * 2)):
             x = np.random.default_rng(0).random(shape, np.float32)
             simulated.pinned_sizes.clear()
             there = tensors.to_device(x, torch.device("cuda:1"))
