@@ -8,7 +8,15 @@ from typing import TYPE_CHECKING
 
 from offbeat.core.array_types import Array
 from offbeat.core.shapes import Shapes
-from offbeat.core.tensors import choose_device_piece, copy_tensors, is_tensor, to_device
+from offbeat.core.tensors import (
+    apply_to_each,
+    choose_device_piece,
+    copy_tensors,
+    is_tensor,
+    iter_downloads,
+    to_device,
+    upload_tensor,
+)
 
 if TYPE_CHECKING:
     import torch
@@ -83,8 +91,8 @@ class ParameterVector(ABC):
         """Copy ``x`` into the parameters, except those with the ``skipped`` indices."""
         parameters = self.parameters()
         for indices, values in self._iter_groups(self.as_tensor(x)):
-            if len(indices) > 1 and values.device.type != self.device.type:
-                values = values.to(self.device)
+            if values.device.type != self.device.type:
+                values = upload_tensor(values, self.device)
             pieces = self._split_group(values, indices)
             copy_tensors((get_local(parameters[i]), pieces[i]) for i in indices if i not in skipped)
             del values, pieces
@@ -119,23 +127,39 @@ class ParameterVector(ABC):
         import torch
 
         out = self.allocate() if out is None else out
-        pairs = self.pair_with(start)
-        for indices, values in self._iter_groups(out):
-            current = [get_local(pairs[index][0]) for index in indices]
-            if len(indices) > 1 and out.is_cpu and self.device.type != "cpu":
-                together = torch.empty(len(values), dtype=out.dtype, device=self.device)
-                copy_tensors(
-                    zip(self._split_group(together, indices).values(), current, strict=True)
-                )
-                current = list(self._split_group(together.to(out.device), indices).values())
-                del together
+        starts = self.split(start)
+        parameters = self.parameters()
+        for indices, values, current in self._iter_copies(list(map(get_local, parameters)), out):
             pieces = self._split_group(values, indices)
             for index, weights in zip(indices, current, strict=True):
-                parameter, before = pairs[index]
-                if parameter.dtype != out.dtype:
-                    before = before.to(parameter.dtype).to(out.dtype)
+                before = starts[index]
+                if parameters[index].dtype != out.dtype:
+                    before = before.to(parameters[index].dtype).to(out.dtype)
                 torch.sub(before, weights.to(out.device), out=pieces[index])
         return out
+
+    def _iter_copies(
+        self, tensors: Sequence[Tensor], vector: Tensor
+    ) -> Iterator[tuple[range, Tensor, Sequence[Tensor]]]:
+        """Like ``_iter_groups``, with the ``tensors`` too: on the host, if ``vector`` is."""
+        import torch
+
+        groups = list(self._iter_groups(vector))
+        if self.device.type == "cpu" or not vector.is_cpu:
+            yield from ((at, values, tensors[at.start : at.stop]) for at, values in groups)
+            return
+
+        def join(indices: range, length: int) -> Tensor:
+            if len(indices) == 1:
+                return tensors[indices.start]
+            joined = torch.empty(length, dtype=vector.dtype, device=self.device)
+            pieces = self._split_group(joined, indices)
+            copy_tensors((pieces[index], tensors[index]) for index in indices)
+            return joined
+
+        copies = iter_downloads(join(indices, len(values)) for indices, values in groups)
+        for (indices, values), copy in zip(groups, copies, strict=True):
+            yield indices, values, list(self._split_group(copy.reshape(-1), indices).values())
 
     def read_parameters(self, out: Tensor | None = None) -> Tensor:
         """Return a copy of the parameters. ``out`` may be on another device."""
@@ -166,14 +190,17 @@ class ParameterVector(ABC):
         keeps none, and a sparse gradient becomes dense.
         """
         pieces = zip(self.pair_with(correction), self.split(total), strict=True)
+        totals, gradients, terms = [], [], []
         for index, ((parameter, term), so_far) in enumerate(pieces):
             if parameter.grad is None or (indices is not None and index not in indices):
                 continue
             if parameter.grad.is_sparse:
                 parameter.grad = parameter.grad.to_dense()
-            gradient = get_local(parameter.grad.detach())
-            so_far.add_(gradient)
-            gradient.add_(term)
+            totals.append(so_far)
+            gradients.append(get_local(parameter.grad.detach()))
+            terms.append(term)
+        apply_to_each("add_", totals, gradients)
+        apply_to_each("add_", gradients, terms)
 
     def _concatenate(self, tensors: Sequence[Tensor | None], out: Tensor | None) -> Tensor:
         """Copy one tensor per parameter into a vector, without temporaries. None means zeros."""

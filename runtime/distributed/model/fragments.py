@@ -23,6 +23,7 @@ from offbeat.core.tensors import (
     copy_tensors,
     get_namespace,
     is_tensor,
+    iter_downloads,
     to_numpy,
 )
 from offbeat.runtime.distributed.model.parameters import LoopParameters
@@ -181,8 +182,8 @@ class InPlaceFragment(Fragment):
             size = span = min(max(parameters.dim // GPU_SLICES, size), MAX_GPU_SLICE_ENTRIES)
         self._slices = self._divide_entries(size)
         self._spans = self._divide_entries(span)  # whole slices that cross to or from a GPU at once
-        for place, segments in self._spans:
-            x[place] = self._read_slice(segments)
+        for (place, _), values in zip(self._spans, self._iter_spans(), strict=True):
+            x[place] = values
         self.unread_steps = self.steps = self.carried_steps = 0
         self.has_moved = self.is_torn = self._is_reading = False
 
@@ -196,19 +197,21 @@ class InPlaceFragment(Fragment):
 
     # -- The parameters --------------------------------------------------------------------------
 
-    def _read_slice(self, segments: list[Segment]) -> Any:
+    def _read_slice(self, segments: list[Segment]) -> Tensor:
         parameters = self._parameters
-        if segments:
-            values = torch.cat([self.read_segment(one).to(parameters.dtype) for one in segments])
-        else:  # a shard may be empty
-            values = torch.empty(0, dtype=parameters.dtype, device=parameters.device)
-        return to_numpy(values) if self._is_on_host else values
+        if not segments:  # a shard may be empty
+            return torch.empty(0, dtype=parameters.dtype, device=parameters.device)
+        return torch.cat([self.read_segment(one).to(parameters.dtype) for one in segments])
+
+    def _iter_spans(self) -> Iterator[Any]:
+        """Yield the parameters' values in each span, beside the vectors."""
+        spans = (self._read_slice(segments) for _, segments in self._spans)
+        return map(to_numpy, iter_downloads(spans)) if self._is_on_host else spans
 
     def _iter_weights(self) -> Iterator[Any]:
         """Yield the parameters' values in each slice."""
         size = self._slices[0][0].stop
-        for _, segments in self._spans:
-            values = self._read_slice(segments)
+        for values in self._iter_spans():
             for first in range(0, len(values) or 1, size):
                 yield values[first : first + size]
             del values

@@ -9,7 +9,6 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
-from torch.nn.utils.rnn import pad_sequence
 
 from offbeat.core.array_types import Array
 from offbeat.core.errors import ConfigError
@@ -36,7 +35,9 @@ def select_entries(flat: Tensor, count: int) -> Tensor:
 def sample_entries(tensors: Sequence[Tensor], count: int) -> Tensor:
     """Return about ``count`` evenly spread entries of each tensor, as rows padded with zeros."""
     rows = [select_entries(flatten_memory(get_local(one)), count).float() for one in tensors]
-    return pad_sequence([row.to(rows[0].device) for row in rows], batch_first=True)
+    zeros = rows[0].new_zeros(max(map(len, rows)))
+    padded = [part for row in rows for part in (row.to(zeros.device), zeros[len(row) :])]
+    return torch.cat(padded).view(len(rows), len(zeros))  # unlike pad_sequence, in few kernels
 
 
 def _sum_integers(tensor: Tensor) -> Tensor:

@@ -97,11 +97,16 @@ class MachineProcesses:
 
         The result is on the device of ``local``, and ready for use on another CUDA stream.
         """
+        whole = self.join_vector(local)
+        if is_tensor(local):
+            wait_for_stream(local.device)
+        return whole
+
+    def join_vector(self, local: Array) -> Array:
+        """Like ``collect``, for use on the caller's own stream."""
         if self.is_sharded:
             whole = self._join_shards(torch.as_tensor(local))
             local = whole if is_tensor(local) else whole.numpy()
-        if is_tensor(local):
-            wait_for_stream(local.device)
         return self.zeros if self.rank else local
 
     def _join_shards(self, local: Tensor) -> Tensor:
@@ -122,7 +127,9 @@ class MachineProcesses:
         """Return a copy of this process's part of the first process's ``whole`` vector."""
         return self.scatter_vector(None if self.rank else np.array(whole), len(whole))
 
-    def scatter_vector(self, whole: Array | None, size: int, to_device: bool = False) -> Tensor:
+    def scatter_vector(
+        self, whole: Array | None, size: int, to_device: bool = False, is_from_thread: bool = True
+    ) -> Tensor:
         """Return this process's part of the first process's vector, possibly as a view.
 
         The result is on the host, or with ``to_device`` on the model's device.
@@ -138,7 +145,7 @@ class MachineProcesses:
             return parts[0] if len(parts) == 1 else torch.cat(parts)
         if whole is None:
             vector = torch.empty(size, dtype=parameters.dtype, device=device)
-        elif is_tensor(whole) and whole.is_cuda:
+        elif is_tensor(whole) and whole.is_cuda and is_from_thread:
             vector = whole.clone()  # the memory of the thread's stream must not outlive this call
             wait_for_stream(whole.device)
         else:

@@ -137,10 +137,16 @@ class ReplicaProcesses(Protocol):
     def collect(self, vector: Array) -> Array:
         """Return the vector that this process's thread sends, given the process's own part."""
 
-    def scatter_vector(self, whole: Array | None, size: int, to_device: bool = False) -> Tensor:
+    def join_vector(self, vector: Array) -> Array:
+        """Like ``collect``, for the caller's own use, so it does not wait for the device."""
+
+    def scatter_vector(
+        self, whole: Array | None, size: int, to_device: bool = False, is_from_thread: bool = True
+    ) -> Tensor:
         """Return this process's part of ``whole``, a vector like those from ``collect``.
 
-        A process without a round thread passes None.
+        A process without a round thread passes None. A vector that the caller has computed itself,
+        and that is not from the thread's stream, needs neither a copy nor a wait.
         """
 
 

@@ -36,11 +36,11 @@ ROUNDING_UNITS = 4  # in the last place of the weights
 ROUNDING = 1e-5  # the relative error left by swapping weights in and out with arithmetic
 
 
-def exceeds_rounding(now: Tensor, before: Tensor, dtypes: Iterable[torch.dtype]) -> bool:
+def exceeds_rounding(now: Tensor, before: Tensor, dtypes: Iterable[torch.dtype]) -> Tensor:
     """Return whether weights differ by more than a perturbation leaves once it is subtracted."""
     share = ROUNDING_UNITS * max(torch.finfo(dtype).eps for dtype in dtypes)
     before = before.to(now.device)
-    return bool((now - before).norm() > share * before.norm())
+    return torch.gt((now - before).norm(), share * before.norm())
 
 
 class EditDetector:

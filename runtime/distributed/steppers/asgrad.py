@@ -26,8 +26,16 @@ from torch import Tensor
 
 from offbeat.core import clock
 from offbeat.core.parameter_vector import get_local
-from offbeat.core.tensors import to_device, to_numpy
+from offbeat.core.tensors import (
+    Download,
+    apply_to_each,
+    copy_tensors,
+    park_on_host,
+    to_device,
+    to_numpy,
+)
 from offbeat.runtime.distributed.checks.sketches import SAMPLED_ENTRIES
+from offbeat.runtime.distributed.comm.transport import wait_for_stream
 from offbeat.runtime.distributed.model.parameters import sample_entries
 from offbeat.runtime.distributed.rounds.contract import RoundsOpener, UpdateSource
 from offbeat.runtime.distributed.rounds.mailbox import MIN_QUEUE, Handover
@@ -104,7 +112,12 @@ class AsGradStepper(LateGradientStepper[ServerDetail]):
         self._partition = partition = Partition(
             layout.compressor, layout.sizes, dtype, 1, scales_entries=setup.is_adaptive
         )
-        self._frames = GradientFrames(partition, has_values=not self._processes.rank)
+        layout.prepare_device(dtype, has_owners=False)
+        # A meter needs each gradient's sample before the next step, and must not wait for a GPU.
+        has_all_entries = layout.device is not None and not connection.ranks.is_in_island
+        meters = self.changed_steps if has_all_entries and self._model is None else None
+        sampled = None if meters is None else meters.sample_positions
+        self._frames = GradientFrames(partition, not self._processes.rank, sampled)
         # The queue's limit was chosen for dense means, but a round holds one frame per replica.
         queue_bytes = rounds.mailbox.max_means * partition.d * dtype.itemsize
         round_bytes = max(rounds.replicas * partition.nbytes, 1)
@@ -155,11 +168,16 @@ class AsGradStepper(LateGradientStepper[ServerDetail]):
             return
         parameters = self._parameters
         parameters.reshard()
-        # A GPU holds at most one copy, and further copies go to the host.
-        device = torch.device("cpu") if self._starts else self._device
-        model = torch.empty(parameters.dim, dtype=parameters.dtype, device=device)
-        start = JobStart(self._server.step, parameters.read_parameters(model))
-        self._starts |= dict.fromkeys(jobs, start)
+        self._keep_start(jobs, parameters.read_parameters(self._allocate_model()))
+
+    def _allocate_model(self) -> Tensor:
+        return torch.empty(self._parameters.dim, dtype=self._parameters.dtype, device=self._device)
+
+    def _keep_start(self, jobs: list[int], model: Tensor) -> None:
+        """Let these ``jobs`` start from ``model``. A GPU holds one such copy; others are parked."""
+        if self._starts or self._device.type == "cpu":
+            model = park_on_host(model)
+        self._starts |= dict.fromkeys(jobs, JobStart(self._server.step, model))
 
     def _drop_outdated_starts(self) -> None:
         """Let the jobs start from the current model if the script has edited it since a meeting."""
@@ -190,18 +208,24 @@ class AsGradStepper(LateGradientStepper[ServerDetail]):
             return
         self._batch_start = start.step
         parameters.reshard()
-        exact = torch.empty(parameters.dim, dtype=parameters.dtype, device=self._device)
-        self._exact = parameters.read_parameters(exact)
+        self._exact = parameters.read_parameters(self._allocate_model())
         parameters.write(start.model)
         self._batch_sample = self._sample_all_weights()
 
     def _restore_exact(self) -> None:
+        self._refuse_edit(self._start_restoring())
+
+    def _start_restoring(self) -> Download | None:
+        """Put the true model back. Return the pending flag of whether the batch has edited it."""
         if self._exact is None:
-            return
+            return None
         exact, self._exact = self._exact, None
         sample = self._sample_all_weights()
         self._parameters.write(exact)
-        if exceeds_rounding(sample, self._batch_sample, self._parameters.dtypes):
+        return Download([exceeds_rounding(sample, self._batch_sample, self._parameters.dtypes)])
+
+    def _refuse_edit(self, was_edited: Download | None) -> None:
+        if was_edited is not None and was_edited.wait()[0]:
             fix = (
                 "Change them in register_step_post_hook of the wrapped optimiser, or on all ranks "
                 "after optimizer.synchronize()."
@@ -253,14 +277,15 @@ class AsGradStepper(LateGradientStepper[ServerDetail]):
             divider.end_work()
         if self._early is not None:
             self._early.wait()
-        values = self._processes.collect(self._copy.complete_vector().to(self._device))
+        values = self._processes.join_vector(self._copy.complete_vector().to(self._device))
+        was_edited = self._start_restoring()  # so that the wait for the frame covers it
         earlier_frames = self._frames.sent
         data = self._frames.encode(values, self._early)
         self._copy.end_batch(has_same_weight=True)
         info = self._take_batch_info(counts_samples=False)
         info.frames = earlier_frames
         info.has_hooks = any(map(has_step_hooks, self._optimizers.in_use.values()))
-        self._restore_exact()
+        self._refuse_edit(was_edited)
         job = self._find_next_job()
         start = self._server.step if self._batch_start is None else self._batch_start
         self._batch_start = None
@@ -334,9 +359,10 @@ class AsGradStepper(LateGradientStepper[ServerDetail]):
                 continue
             if self.changed_steps is not None:
                 self.changed_steps.has_hooks = result.info.has_hooks
+                self.changed_steps.known_sample = self._frames.decode_sample(result.replica, frame)
             self._copy_start()
             whole = self._frames.decode(result.replica, to_device(to_numpy(frame), self._device))
-            gradient = self._processes.scatter_vector(whole, size, to_device=True)
+            gradient = self._processes.scatter_vector(whole, size, True, is_from_thread=False)
             server.add_result(result)  # first, to know whether the next job is this replica's
             if self._has_momentum and (jobs := self._list_jobs_without_start()):
                 self._step_and_look_ahead(gradient, result.info, jobs)
@@ -393,16 +419,18 @@ class AsGradStepper(LateGradientStepper[ServerDetail]):
         parameters.reshard()
         start = parameters.allocate()
         pairs = parameters.pair_with(start)
-        for parameter, piece in pairs:
-            piece.copy_(read_exact_weights(optimizers, parameter))
+        # Rounded weights need a temporary each, so they are not all read at once.
+        groups = [[pair] for pair in pairs] if parameters.is_rounded else [pairs]
+        for group in groups:
+            copy_tensors((piece, read_exact_weights(optimizers, p)) for p, piece in group)
         self._step_on(gradient, info)
-        for parameter, piece in pairs:
-            distance = self.changed_steps.look_ahead.get(id(parameter), 0.0)
-            piece.lerp_(read_exact_weights(optimizers, parameter).to(piece.dtype), 1 + distance)
+        for group in groups:
+            ends = [read_exact_weights(optimizers, p).to(piece.dtype) for p, piece in group]
+            weights = [1 + self.changed_steps.look_ahead.get(id(p), 0.0) for p, _ in group]
+            apply_to_each("lerp_", [piece for _, piece in group], ends, weights)
         if (lead := self.changed_steps.whole_steps.lead) is not None:
             start += lead
-        device = torch.device("cpu") if self._starts else self._device  # as in ``_copy_start``
-        self._starts |= dict.fromkeys(jobs, JobStart(self._server.step, start.to(device)))
+        self._keep_start(jobs, start)
 
     # -- Meetings and states -----------------------------------------------------------------------
 
@@ -447,6 +475,7 @@ class AsGradStepper(LateGradientStepper[ServerDetail]):
         if self._model is None:
             return {}
         self._drop_outdated_starts()
+        wait_for_stream(self._parameters.device)  # for the starts that are on their way to the host
         starts = [[job, step, model.cpu()] for job, (step, model) in self._starts.items()]
         return {"starts": starts, "starts of": [self.rounds.index, self._server.state()]}
 

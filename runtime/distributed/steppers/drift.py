@@ -17,6 +17,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from offbeat.core.tensors import copy_in_pieces
 from offbeat.runtime.distributed.model.parameters import LoopParameters
 
 
@@ -45,7 +46,7 @@ class DriftCorrection:
 
     def begin_job(self) -> None:
         """Fix the correction for the next local steps."""
-        self._correction.copy_(self._common - self._own)
+        copy_in_pieces(self._correction, self._common - self._own)
         self._total.zero_()
         self._steps = [0] * len(self._steps)
 
@@ -57,7 +58,8 @@ class DriftCorrection:
 
     def end_job(self) -> Tensor:
         """Return what to send. The change of c_i takes effect when a round brings that back."""
-        change, sizes = self._total.to("cpu", copy=True), self._parameters.sizes
+        change, sizes = torch.empty_like(self._own), self._parameters.sizes
+        copy_in_pieces(change, self._total)
         pieces = zip(change.split(sizes), self._own.split(sizes), self._steps, strict=True)
         for piece, own, steps in pieces:
             if steps:

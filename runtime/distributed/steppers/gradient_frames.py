@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from offbeat.core.array_types import Array
-from offbeat.core.tensors import to_numpy
+from offbeat.core.tensors import Download, to_numpy
 from offbeat.runtime.allreduce.buckets import view_on_host
 from offbeat.runtime.distributed.steppers.early_encoder import EarlyEncoder
 
@@ -30,14 +30,18 @@ COUNTS, SCALES = "frame counts", "frame scales"  # in the state that all replica
 class GradientFrames:
     """A replica's codec. Only a process that ``has_values`` sees the frames' bytes.
 
+    With ``sampled`` positions, the host also decodes those entries of each frame.
+
     Attributes:
         encoder: Has the rounding error, which is added to the next gradient.
         sent: The number of frames from which the encoder's scales follow.
     """
 
-    def __init__(self, partition: "Partition", has_values: bool) -> None:
+    def __init__(self, partition: "Partition", has_values: bool, sampled: NDArray | None) -> None:
         from offbeat.algorithms.compression.partition import PartReducer
+        from offbeat.algorithms.compression.sampled_rows import RowSample
 
+        self._sample = None if sampled is None else RowSample(partition, sampled)
         self._make_codec = partial(PartReducer, partition, 0, has_owners=False)
         self._partition = partition
         self._has_values = has_values
@@ -55,9 +59,10 @@ class GradientFrames:
             encoded, self.encoder = done
         else:
             encoded = self.encoder.encode(view_on_host(values))
-        data, rows = to_numpy(encoded), self._partition.format
+        download, rows = Download([encoded], is_overlapped=True), self._partition.format
         with np.errstate(all="ignore"):
             self.encoder.advance_scales(encoded)
+            (data,) = download.wait()
             has_errors = len(data) and rows.feeds_back_errors and not rows.is_exact
             if has_errors and rows.has_overflow(data.reshape(-1, rows.nbytes)):
                 self.encoder.clear_errors()
@@ -69,6 +74,7 @@ class GradientFrames:
             return True
         if not earlier:
             self._decoders.pop(sender, None)
+            self._sample_decoders.pop(sender, None)
         elif earlier != self._counts.get(sender):
             self._counts.pop(sender, None)
             return False
@@ -78,6 +84,14 @@ class GradientFrames:
     def decode(self, sender: int, frame: Tensor) -> Array | None:
         """Return the gradient in a frame that was accepted; None in a process without values."""
         return self._decoders[sender].decode(view_on_host(frame)) if self._has_values else None
+
+    def decode_sample(self, sender: int, frame: Tensor) -> NDArray | None:
+        """Return the sampled entries of a frame as one row, if any. Call it for each ``decode``."""
+        if self._sample is None:
+            return None
+        if sender not in self._sample_decoders:
+            self._sample_decoders[sender] = self._sample.make_decoder()
+        return self._sample.decode(self._sample_decoders[sender], to_numpy(frame))[None]
 
     def restart_encoder(self) -> None:
         """Forget the rounding error and the scales of this replica."""
@@ -107,8 +121,12 @@ class GradientFrames:
     def load_shared(self, state: Mapping[str, Any]) -> None:
         """Load what ``read_shared`` has returned on any replica, unless the compressor differs."""
         self._decoders: dict[int, PartReducer] = defaultdict(self._make_codec)
+        self._sample_decoders: dict[int, PartReducer] = {}
         self._counts: dict[int, int] = {}
         if self._partition.scales_entries and COUNTS in state:
             self._counts = dict(json.loads(state[COUNTS]))
             for sender, data in state[SCALES].items():
-                self._decoders[int(sender)].load_scales(to_numpy(data).tobytes())
+                scales = to_numpy(data).tobytes()
+                self._decoders[int(sender)].load_scales(scales)
+                if self._sample is not None:
+                    self._sample_decoders[int(sender)] = self._sample.make_decoder(scales)

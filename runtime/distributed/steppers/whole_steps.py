@@ -10,6 +10,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from offbeat.core.parameter_vector import get_local
+from offbeat.core.tensors import apply_to_each, copy_tensors
 from offbeat.runtime.distributed.model.optimizer_set import list_parameter_ids
 from offbeat.runtime.distributed.model.parameters import LoopParameters
 from offbeat.runtime.distributed.steppers.gradients import set_gradient
@@ -49,19 +50,20 @@ class WholeSteps:
         if self._total is None:
             self._total = self._parameters.allocate().zero_()
         pieces = self._list_pieces(optimizer, self._total)
+        totals, gradients = [], []
         for index, p, total in pieces:
             if p.grad is not None:
-                total.add_(get_local(p.grad).to(total.dtype))
+                totals.append(total)
+                gradients.append(get_local(p.grad))
                 self._layouts[index] = p.grad.sparse_dim() if p.grad.is_sparse else 0
+        apply_to_each("add_", totals, gradients)
         self._counts[key] = self._counts.get(key, 0) + 1
         if self._counts[key] < self._parts:
             return None
         del self._counts[key]
         mean = self._total / self._parts
-        for (index, p, total), (*_, piece) in zip(
-            pieces, self._list_pieces(optimizer, mean), strict=True
-        ):
-            total.zero_()
+        apply_to_each("zero_", [total for _, _, total in pieces])
+        for index, p, piece in self._list_pieces(optimizer, mean):
             if index in self._layouts:
                 set_gradient(p, piece.to(p.dtype), self._layouts.pop(index))
         return mean
@@ -74,11 +76,11 @@ class WholeSteps:
         if self.lead is None:
             self.lead = self._parameters.allocate().zero_()
         pieces = self._list_pieces(optimizer, self.lead)
-        for _, p, lead in pieces:
-            lead.copy_(get_local(p))
+        copy_tensors((lead, get_local(p)) for _, p, lead in pieces)
         yield
-        for _, p, lead in pieces:
-            lead.sub_(get_local(p)).mul_(-distances[id(p)])
+        leads = [lead for _, _, lead in pieces]
+        apply_to_each("sub_", leads, [get_local(p) for _, p, _ in pieces])
+        apply_to_each("mul_", leads, [-distances[id(p)] for _, p, _ in pieces])
 
     def state(self) -> dict[str, Any]:
         """Return the entries of a stepper's state. Only the total differs within an island."""

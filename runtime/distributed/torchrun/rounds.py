@@ -76,8 +76,11 @@ class IslandRanks:
             wait_for_stream(vector.device)
         return vector
 
+    def join_vector(self, vector: Array) -> Array:
+        return vector
+
     def scatter_vector(
-        self, whole: Array | None, size: int, to_device: bool = False
+        self, whole: Array | None, size: int, to_device: bool = False, is_from_thread: bool = True
     ) -> torch.Tensor:
         return torch.as_tensor(whole)
 
