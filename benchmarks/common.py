@@ -50,12 +50,12 @@ class ResultsTable:
         self.rows.append(list(map(str, cells)))
         print(f"| {' | '.join(self.rows[-1])} |", flush=True)
 
-    def save(self) -> None:
+    def save(self, hardware: str = "") -> None:
         """Write the table under the script's name. Two comments have its command and hardware."""
         script = Path(sys.argv[0])
         command = shlex.join(["python", f"benchmarks/{script.name}", *sys.argv[1:]])
         with (RESULTS / f"{script.stem}.csv").open("w", encoding="utf-8", newline="") as file:
-            file.write(f"# {command}\n# {describe_processor()}\n")
+            file.write(f"# {command}\n# {hardware or describe_processor()}\n")
             csv.writer(file, lineterminator="\n").writerows(self.rows)
 
 

@@ -1,9 +1,9 @@
 """Race DistributedDataParallel (DDP) against offbeat on this machine's GPUs, and print one table.
 
-Each GPU is a rank, and trains a byte-level transformer of 122M parameters with AdamW. The process
-group is NCCL. A step has four micro-batches per rank. In the case "straggler", the last rank
-computes each micro-batch four times. One contender is DDP's own code with `offbeat.patch_ddp` and
-two bits per entry. `make gpu` runs this after the device tests.
+Each GPU is a rank, and a single GPU is shared by two. They train a byte-level transformer of 122M
+parameters with AdamW. The process group is NCCL. A step has four micro-batches per rank. In the
+case "straggler", the last rank computes each micro-batch four times. One contender is DDP's own
+code with `offbeat.patch_ddp` and two bits per entry. `make gpu` runs this after the device tests.
 
 Each contender gets new processes, so one that fails or hangs costs only its own row. For several
 machines, start this script with your own torchrun command; all contenders then share its processes.
@@ -23,6 +23,7 @@ import torch
 import torch.distributed as dist
 from common import arguments, print_table, where
 from gpu_race_training import CASES, MICRO_BATCHES, UNCHANGED, Record, Settings, time_contender
+from gpu_ranks import select_gpu, start_ranks
 from race_settings import DDP, POWER_SGD, SLOWDOWN
 from real_size_settings import CONTENDERS, FLOAT16
 
@@ -109,6 +110,11 @@ def print_report(records: list[Record], names: list[str], ranks: int, settings: 
     )
     if records:
         lines.append("Model: {parameters:,} parameters, computed in {dtype}".format(**records[0]))
+    if (
+        settings.device == "cuda"
+        and int(os.environ.get("LOCAL_WORLD_SIZE", ranks)) > torch.cuda.device_count()
+    ):
+        lines.append("The ranks take turns on a GPU and send over TCP, so no speed is a cluster's.")
     if ranks > 1:
         lines.append(f"Straggler: one rank is {SLOWDOWN} times slower")
     else:
@@ -124,8 +130,7 @@ def race_on_rank(names: list[str], settings: Settings, results: Path | None) -> 
     """Run the contenders as one of torchrun's ranks. The first reports, or adds to ``results``."""
     device = torch.device("cpu")
     if settings.device == "cuda":
-        device = torch.device("cuda", int(os.environ["LOCAL_RANK"]))
-        torch.cuda.set_device(device)
+        device = select_gpu()
     dist.init_process_group("gloo" if settings.device == "cpu" else "nccl")
     rank, ranks = dist.get_rank(), dist.get_world_size()
     records = []
@@ -148,12 +153,9 @@ def start_contender(
     name: str, ranks: int, settings: Settings, results: Path, limit_s: float
 ) -> None:
     """Run one contender under torchrun, and end it after ``limit_s``."""
-    command = [sys.executable, "-m", "torch.distributed.run", "--standalone"]
-    command += ["--local-addr=127.0.0.1", f"--nproc-per-node={ranks}", "--", __file__]
-    command += [f"--{key}={value}" for key, value in settings._asdict().items()]
-    command += ["--contenders", name, f"--results={results}"]
-    loopback = {"GLOO_SOCKET_IFNAME": "lo", "NCCL_SOCKET_IFNAME": "lo"}
-    with subprocess.Popen(command, env=loopback | os.environ) as process:
+    options = [f"--{key}={value}" for key, value in settings._asdict().items()]
+    options += ["--contenders", name, f"--results={results}"]
+    with start_ranks(ranks, __file__, *options) as process:
         try:
             process.wait(limit_s)
         except subprocess.TimeoutExpired:
@@ -168,9 +170,7 @@ def count_ranks(args: argparse.Namespace) -> int:
     gpus = torch.cuda.device_count()
     if not gpus:
         raise SystemExit("torch sees no GPU. To try the script, pass --device cpu --size 0.1M.")
-    if (args.ranks or 0) > gpus:
-        raise SystemExit(f"--ranks: NCCL needs a GPU for each rank. Pass at most {gpus}.")
-    return args.ranks or gpus
+    return args.ranks or max(gpus, 2)
 
 
 def main() -> None:
@@ -185,7 +185,7 @@ def main() -> None:
             "help": "run these after DDP: " + "; ".join(CHOICES).replace("%", "%%"),
         },
         device={"choices": ["cuda", "cpu"], "default": defaults["device"]},
-        ranks={"type": int, "help": "by default one for each GPU"},
+        ranks={"type": int, "help": "by default one for each GPU, and at least two"},
         size={"choices": list(SHAPES), "default": defaults["size"], "help": "of the model"},
         batch={"type": int, "default": defaults["batch"], "help": "windows in a micro-batch"},
         length={"type": int, "default": defaults["length"], "help": "tokens in a window"},

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 import torch
 import torch.distributed as dist
-from devices import count_transfers
+from devices import GPU, count_transfers, select_shared_gpu
 from gossip_ranks import METHODS, TABLE, N, Trainer, train
 from ranks import RankPool
 from strict_group import Violation, open_strict_group, simulate_cuda
@@ -307,23 +307,20 @@ def test_gloo_carries_a_model_on_a_device(name, graph, pool):
     assert_same_results(pool.run(use_gloo_for_a_device, name, graph))
 
 
-# -- Real NCCL, with one GPU for each of two to four ranks ---------------------------------------
-
-GPUS = min(torch.cuda.device_count(), N) // 2 * 2
-NEEDS_GPUS = pytest.mark.skipif(GPUS < 2, reason="NCCL needs two GPUs")
+# -- Real NCCL, with four ranks that may share GPUs -----------------------------------------------
 
 
 @pytest.fixture(scope="module")
 def gpu_pool():
-    ranks = RankPool(GPUS)
+    ranks = RankPool(N)
     yield ranks
     ranks.close()
 
 
 def run_on_nccl(rank, function, *arguments, **options):
-    torch.cuda.set_device(rank)
+    device = select_shared_gpu(rank, N)
     group = dist.new_group(backend="nccl")
-    result = function(rank, *arguments, device=f"cuda:{rank}", group=group, **options)
+    result = function(rank, *arguments, device=device, group=group, **options)
     dist.destroy_process_group(group)  # with messages in flight
     return result
 
@@ -335,14 +332,14 @@ def train_on_nccl(rank, name, graph):
 
 
 @pytest.mark.gpu
-@NEEDS_GPUS
+@GPU
 @pytest.mark.parametrize(("name", "graph"), TABLE)
 def test_a_method_on_nccl_equals_that_on_gloo(name, graph, gpu_pool):
     assert_same_results(gpu_pool.run(train_on_nccl, name, graph))
 
 
 @pytest.mark.gpu
-@NEEDS_GPUS
+@GPU
 @pytest.mark.parametrize("name", MEASURED)
 def test_on_nccl_only_compressed_bytes_cross_to_the_host(name, gpu_pool):
     assert_few_transfers(name, gpu_pool.run(run_on_nccl, measure_steps, name, 50_000))
