@@ -132,7 +132,7 @@ def run_stage(
     Args:
         stage: A pure function of blocks.
         arguments: Arrays or tensors, bools, floats, tuples of these, and hashable settings. A tuple
-            whose class sets ``is_constant`` holds tables, and no blocks.
+            whose ``is_constant`` is true holds tables, and no blocks.
         outputs: The first has blocks. One may be the very object that is also an argument.
         accepts: Judges a graph's results. By default they must have the array code's bits.
     """

@@ -78,7 +78,7 @@ def as_type[ArrayT: Array](x: ArrayT, dtype: DTypeLike) -> ArrayT:
 def view_as[ArrayT: Array](x: ArrayT, dtype: DTypeLike) -> ArrayT:
     """Return the bits of ``x`` as numbers of ``dtype``."""
     if is_tensor(x) and is_being_fused() and x.dtype == get_namespace(x).bool:
-        return as_type(x, dtype)  # type: ignore[return-value]  # older compilers have no such view
+        return as_type(x, dtype)  # older compilers have no such view
     view = x.view(_get_torch_dtype(x, dtype)) if is_tensor(x) else x.view(dtype)
     return typing.cast(ArrayT, view)
 

@@ -133,7 +133,7 @@ def _make_device_hadamard(device: "torch.device", dtype: np.dtype) -> "torch.Ten
     import torch
 
     identity: torch.Tensor = as_type(torch.eye(BLOCK, device=device), dtype)
-    return apply_hadamard(identity)  # type: ignore[no-any-return]
+    return apply_hadamard(identity)
 
 
 class Rotation(NamedTuple):
@@ -142,7 +142,9 @@ class Rotation(NamedTuple):
     flips: Any
     hadamard: Any
 
-    is_constant = True  # type: ignore[misc]
+    @property
+    def is_constant(self) -> bool:
+        return True
 
 
 @dataclass(frozen=True)

@@ -88,7 +88,7 @@ def rehearse_node(settings: NetworkSettings, parameters: LoopParameters, index: 
         method=copy(settings.method),
         model=model,
         shapes=[(size,)],
-        mean_optimizer=optimizer,  # type: ignore[arg-type]
+        mean_optimizer=optimizer,
     )
     network = Network(small_settings)
     if not network.is_elementwise or network.all_reduce is not None:
