@@ -22,6 +22,7 @@ from torch.utils.data import TensorDataset
 
 from offbeat.algorithms.compression import COMPRESSORS
 from offbeat.algorithms.compression.partition import Partition, PartReducer
+from offbeat.workers.work.optimizers.torch_optim import gains_from_feedback
 
 EXAMPLE = runpy.run_path(str(Path(__file__).parents[1] / "examples/language_model_ddp.py"))
 SEEDS = 1, 2, 3
@@ -80,12 +81,29 @@ ROWS = {
 }
 
 
-def make_averager(compressor: str, row: Row, sizes: list[int]) -> Averager:
+def make_averager(
+    compressor: str, row: Row, parameters: list[Tensor], optimizers: list[torch.optim.Optimizer]
+) -> Averager:
     if compressor == "identity":
         return lambda gradients: gradients.mean(0)
-    form = COMPRESSORS.parse(compressor), sizes, np.dtype(np.float32), row.workers
-    is_adaptive = row.problem.optimizer != "SGD"
-    reducer = PartReducer(Partition(*form, scales_entries=is_adaptive, may_be_clipped=True), None)
+    sizes = [p.numel() for p in parameters]
+    fed_back = {
+        id(p)
+        for one in optimizers
+        if gains_from_feedback(type(one))
+        for group in one.param_groups
+        for p in group["params"]
+    }
+    partition = Partition(
+        COMPRESSORS.parse(compressor),
+        sizes,
+        np.dtype(np.float32),
+        row.workers,
+        scales_entries=row.problem.optimizer != "SGD",
+        may_be_clipped=True,
+        list_fed_back=lambda: [id(p) in fed_back for p in parameters],
+    )
+    reducer = PartReducer(partition, None)
     return lambda gradients: torch.from_numpy(reducer.average_all(gradients.numpy()))
 
 
@@ -105,7 +123,8 @@ def train(row: Row, compressor: str, seed: int) -> float:
     shards, generator = problem.divide_rows(row.workers, seed), torch.Generator().manual_seed(seed)
     parameters = [p for p in model.parameters() if p.requires_grad]
     sizes = [p.numel() for p in parameters]
-    average, optimizers = make_averager(compressor, row, sizes), make_optimizers(row, model)
+    optimizers = make_optimizers(row, model)
+    average = make_averager(compressor, row, parameters, optimizers)
     schedulers = [
         torch.optim.lr_scheduler.LambdaLR(
             optimizer, lambda step: scale_rate(step, row.steps, problem.warmup_share)

@@ -381,6 +381,19 @@ def _choose_cut_code(sent: NDArray, step: int, top: int, entries: NDArray) -> in
     return min(cut, cut + 9 >> 1)
 
 
+@inlined
+def _add_values(owed: NDArray, values: NDArray, drops_spikes: bool, sent: NDArray) -> None:
+    """Add a block's ``values`` to the errors in ``owed``, and write what is to be ``sent``."""
+    if drops_spikes:
+        limit = _from_bits(_find_largest(values))
+        if not (_from_bits(_find_largest(owed)) <= limit or limit == 0):
+            for i in range(BLOCK):
+                owed[i] *= float32(0)
+    for i in range(len(owed)):
+        owed[i] += values[i]
+        sent[i] = owed[i] * (float32(1) if values[i] != 0 else float32(0))
+
+
 def encode_rows(
     x: NDArray,
     factor: float,
@@ -427,14 +440,7 @@ def encode_rows(
         if drops_stale:
             for i in range(len(own_entries)):
                 owed[i] *= float32(1 if own_entries[i] >= READY else 0)
-        if drops_spikes:
-            limit = _from_bits(_find_largest(values))
-            if not (_from_bits(_find_largest(owed)) <= limit or limit == 0):
-                for i in range(BLOCK):
-                    owed[i] *= float32(0)
-        for i in range(len(old)):
-            owed[i] += values[i]
-            sent[i] = owed[i] * (float32(1) if values[i] != 0 else float32(0))
+        _add_values(owed, values, drops_spikes, sent)
 
         step = _to_bits(_from_bits(_find_largest(sent)) * float32(1 / top)) & MAGNITUDE
         step = min(max(step, SMALLEST_NORMAL), INFINITY) + (1 << dropped) - 1 & -(1 << dropped)
@@ -576,22 +582,43 @@ def encode_rotated_rows(
     drowned_share: float,
     is_update: bool,
     rows: NDArray,
+    fed_back: NDArray,
+    old_errors: NDArray,
+    new_errors: NDArray,
+    drops_spikes: bool,
 ) -> None:
-    """Encode ``factor * x`` as ``RotatedRows`` does. ``entries`` are the scales', or empty."""
+    """Encode ``factor * x`` as ``RotatedRows`` does. ``entries`` are the scales', or empty.
+
+    ``fed_back`` has a flag for each block, or is empty. The other arguments after the ``rows`` are
+    used only with it, as by ``encode_rows``.
+    """
     _check_rotated_rows(rows, len(x), entries)
-    if len(flips) != BLOCK:
+    if len(flips) != BLOCK or (len(fed_back) and len(fed_back) != len(rows)):
+        raise ValueError(WRONG_SIZES)
+    if len(old_errors) != BLOCK * len(fed_back) or len(new_errors) != len(old_errors):
         raise ValueError(WRONG_SIZES)
     size = rows.shape[1] - 2
     values, squares = np.empty(BLOCK, np.float32), np.empty(BLOCK, np.float32)
     rotated, fields = np.empty(BLOCK, np.float32), np.empty(BLOCK, np.uint8)
+    owed, levels = np.empty(BLOCK, np.float32), np.empty(BLOCK, np.float32)
     quartets, octets = fields.view(np.uint32), fields.view(np.uint64)
     for b in range(len(rows)):
-        _prefetch(x, b * BLOCK)
-        given, boosts = x[b * BLOCK : (b + 1) * BLOCK], entries[b * BLOCK : (b + 1) * BLOCK]
+        start, stop = b * BLOCK, (b + 1) * BLOCK
+        _prefetch(x, start)
+        given, boosts, new = x[start:stop], entries[start:stop], new_errors[start:stop]
         for i in range(len(given)):
-            values[i] = given[i] * factor * flips[i]
+            values[i] = given[i] * factor
         for i in range(len(given), BLOCK):
             values[i] = 0
+        if len(fed_back):
+            old = old_errors[start:stop]
+            for i in range(len(old)):
+                owed[i] = old[i]
+            _add_values(owed, values, drops_spikes, values)
+            for i in range(len(new)):
+                new[i] = owed[i] - values[i]
+        for i in range(len(values)):
+            values[i] *= flips[i]
         for i in range(len(boosts)):
             values[i] /= _from_bits(127 * 8 - boosts[i] << EXPONENT - 3)
         largest = _from_bits(max(_find_largest(values), _to_bits(MIN_SCALE)))
@@ -641,10 +668,29 @@ def encode_rotated_rows(
         else:
             for i in range(len(out)):
                 out[i] = octets[i] * np.uint64(0x0102040810204080) >> np.uint64(56)
-        scale = energy / max(_add_block(rotated), float32(1)) * largest
-        bits = 0 if scale < float32(MIN_SCALE) else min(_to_bits(scale) & MAGNITUDE, INFINITY)
-        trailer = (bits + 2**16 >> 17 << 2) + code
-        rows[b, size], rows[b, size + 1] = trailer & 255, trailer >> 8
+        _write_trailer(rows[b], energy / max(_add_block(rotated), float32(1)) * largest, code)
+        if not (len(fed_back) and fed_back[b]):
+            continue
+
+        _read_levels(rows[b], levels)
+        for i in range(len(values)):
+            rotated[i], squares[i] = values[i] * levels[i], levels[i] * levels[i]
+        best = _add_block(rotated) / max(_add_block(squares), float32(MIN_SCALE))
+        trailer = _write_trailer(rows[b], (float32(0) if best < 0 else best) * largest, code)
+        scale = _from_bits((trailer & 0xFFFC) << 15)
+        for i in range(len(boosts)):
+            levels[i] *= _from_bits(127 * 8 - boosts[i] << EXPONENT - 3)
+        for i in range(len(new)):
+            new[i] = owed[i] - levels[i] * flips[i] * scale
+
+
+@inlined
+def _write_trailer(row: NDArray, scale: float, code: int) -> int:
+    """Write the last two bytes of a row of ``RotatedRows``, and return them."""
+    bits = 0 if scale < float32(MIN_SCALE) else min(_to_bits(scale) & MAGNITUDE, INFINITY)
+    trailer = (bits + 2**16 >> 17 << 2) + code
+    row[len(row) - 2], row[len(row) - 1] = trailer & 255, trailer >> 8
+    return trailer
 
 
 @inlined
@@ -772,6 +818,7 @@ def _given(dtype: types.Type, ndim: int = 1) -> types.Array:
 _FLOATS, _BYTES, _ROWS = _given(float32), _given(uint8), _given(uint8, 2)
 _OUT = float32[::1]
 _SUMS = float32, float64
+_FEEDBACK = _given(boolean), _FLOATS, _OUT, boolean
 
 SIGNATURES: dict[object, list[tuple[Any, ...]]] = {
     encode_levels: [(_FLOATS, _FLOATS, int64, int64, int64, uint8[::1], _OUT)],
@@ -786,7 +833,9 @@ SIGNATURES: dict[object, list[tuple[Any, ...]]] = {
         (_FLOATS, float32, _FLOATS, _OUT, uint8[:, ::1], boolean, _BYTES, _ROWS, *[boolean] * 3)
     ],
     decode_rows: [(_ROWS, boolean, _BYTES, boolean, _OUT, boolean)],
-    encode_rotated_rows: [(_FLOATS, float32, _FLOATS, _BYTES, float32, boolean, uint8[:, ::1])],
+    encode_rotated_rows: [
+        (_FLOATS, float32, _FLOATS, _BYTES, float32, boolean, uint8[:, ::1], *_FEEDBACK)
+    ],
     decode_rotated_rows: [(_ROWS, _FLOATS, _BYTES, _OUT, boolean)],
     advance_sizes: [(_ROWS, int64, int64, uint8[::1])],
     run_program: [

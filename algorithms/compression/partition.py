@@ -13,8 +13,9 @@ decode the same bytes, so their results are bitwise identical. Four rules are ad
   with a smaller scale, to which they would not fit.
 - If the mean may be clipped, a block drops its errors when they exceed all its new values. They are
   left over from a spike, which clipping has scaled down, and would repeat it at their full size.
+  Two bits always do so, since their errors are large enough to outlast the gradient's bursts.
 
-With ``rotated_rows``, e and f are always zero, and only the first rule is needed.
+With ``rotated_rows``, e and f stay zero, except in the tensors that ``list_fed_back`` names.
 """
 
 import copy
@@ -34,6 +35,7 @@ from offbeat.algorithms.compression.arrays import DEVICE_CHUNK, allocate_like, a
 from offbeat.algorithms.compression.compiled import (
     BLOCK,
     NO_BYTES,
+    NO_FLOATS,
     ROTATED_LOADING_ENTRIES,
     Family,
     Kernels,
@@ -69,6 +71,9 @@ MIN_LOOPED_ENTRIES = 2**13  # a shorter part is decoded for all nodes in one cal
 EncodePiece = Callable[[slice, Any, Coding, tuple[Any, Any]], None]
 
 
+ListFedBack = Callable[[], Sequence[bool | None]]
+
+
 def can_partition(compressor: Compressor) -> bool:
     """Return whether an all-reduce can add the values of ``compressor`` by parts."""
     return is_identity(compressor) or is_rotated(compressor) or type(compressor) in (BF16, Integers)
@@ -87,7 +92,7 @@ def _choose_format(
 
 
 def _select_piece(coding: Coding, piece: slice) -> Coding:
-    return coding if coding.entries is None else coding._replace(entries=coding.entries[piece])
+    return coding.map_blocks(operator.itemgetter(piece))
 
 
 def _flatten_entries(coding: Coding, piece: slice) -> NDArray:
@@ -116,6 +121,8 @@ class Partition:
             see ``entry_scales``. It changes the meaning of the bytes, so all nodes must agree.
             Rotated rows always have scales, and with this a wider range of them.
         may_be_clipped: Whether the mean is a gradient that may be clipped before it is applied.
+        list_fed_back: Returns for each tensor whether two bits feed its errors back. The result may
+            change between rounds, and nodes need not agree on it. By default none does.
 
     Attributes:
         nbytes: The size of an encoded vector.
@@ -132,12 +139,14 @@ class Partition:
         longest: int = 0,
         scales_entries: bool = False,
         may_be_clipped: bool = False,
+        list_fed_back: ListFedBack | None = None,
     ) -> None:
         longest = longest or max(sizes, default=0)
         self._compressor, self._longest = compressor, longest
         self.format = _choose_format(compressor, dtype, longest, scales_entries)
         self.scales_entries = isinstance(self.format, ScaledFormat)
-        self.may_be_clipped = may_be_clipped
+        self.may_be_clipped = may_be_clipped or isinstance(compressor, RotatedPairs)
+        self._list_fed_back = list_fed_back if isinstance(compressor, RotatedPairs) else None
         self._divide(sizes, n)
 
     def _divide(self, sizes: Sequence[int], n: int) -> None:
@@ -161,14 +170,28 @@ class Partition:
         self.parts = [slice(*pair) for pair in pairwise(ends)]
         self.part_bytes = [part.stop - part.start for part in self.parts]
 
+    def list_fed_back(self) -> tuple[bool, ...]:
+        """Return for each tensor whether two bits feed its errors back; nothing if none does."""
+        flags = () if self._list_fed_back is None else tuple(map(bool, self._list_fed_back()))
+        return flags if any(flags) else ()
+
+    @property
+    def feeds_back_errors(self) -> bool:
+        """Whether what rounding has lost is added to the next values, in any of the blocks."""
+        return self.format.feeds_back_errors or bool(self.list_fed_back())
+
     def without_scales(self) -> "Partition":
         """Return the same division, encoded without per-entry scales."""
         arguments = self._compressor, self.sizes, self.format.dtype, self.n, self._longest
-        return Partition(*arguments, may_be_clipped=self.may_be_clipped)
+        return Partition(*arguments, False, self.may_be_clipped, self._list_fed_back)
 
-    def resize(self, sizes: Sequence[int], n: int, form: RowFormat | None = None) -> "Partition":
+    def resize(
+        self, sizes: Sequence[int], n: int, form: RowFormat | None = None, fed_back: bool = False
+    ) -> "Partition":
         """Return the division of another vector among ``n`` nodes, by default in this format."""
         other = copy.copy(self)
+        is_two_bits = isinstance(self._compressor, RotatedPairs)
+        other._list_fed_back = lambda: [fed_back and is_two_bits] * len(sizes)
         other.format = form or self.format
         other._divide(sizes, n)
         return other
@@ -254,6 +277,7 @@ class PartReducer(Stateful):
         part = slice(0, partition.nbytes) if node is None else partition.parts[node]
         row_bytes = self._format.nbytes
         self._own_blocks = slice(part.start // row_bytes, part.stop // row_bytes)
+        self._marks: dict[object, Any] = {}  # of the blocks that feed back, by flags and place
         self._family: Family | None = None  # of the compiled loops
         if isinstance(self._format, RotatedRows):
             self._family = "rotated_rows"
@@ -403,7 +427,7 @@ class PartReducer(Stateful):
         rows = gathered.reshape(-1, self._format.nbytes)
         like = rows if out is None else out
         checks_on_device = (is_tensor(rows) and is_tensor(like)) or is_fusing_forced()
-        checks_on_device &= self._has_owners and self._format.feeds_back_errors
+        checks_on_device &= self._has_owners and self.partition.feeds_back_errors
         if self._errors and len(rows) and not checks_on_device:
             self._note_overflow(self._format.has_overflow(rows))
         if out is None:
@@ -498,7 +522,7 @@ class PartReducer(Stateful):
     def _count_piece_blocks(self, like: Array) -> int:
         size = HOST_PIECE
         if is_tensor(like) and like.device.type != "cpu":  # most buckets are then one piece
-            chunks = 2 if self._format.feeds_back_errors else 5  # in the memory of the errors
+            chunks = 2 if self.partition.feeds_back_errors else 5  # in the memory of the errors
             size = choose_device_piece(self.partition.d, chunks * DEVICE_CHUNK)
         return -(-size // (ALIGNMENT * self._format.block)) * ALIGNMENT
 
@@ -575,16 +599,25 @@ class PartReducer(Stateful):
         """Return an encoding whose ``add`` takes the values of some blocks, and those blocks."""
         rows = np.empty((count, self._format.nbytes), np.uint8)
         coding = self._find_coding(role, rows, count)
+        has_errors = self._format.feeds_back_errors or coding.fed_back is not None
+        old, new = self._open_error(role, rows, count) if has_errors else (NO_FLOATS, NO_FLOATS)
+
+        def finish() -> NDArray:
+            return to_numpy(self._finish_rows(role, new if has_errors else None, rows))
+
         if isinstance(form := self._formats[role], RotatedRows):
             flips, drowned = form.get_flips(coding), form.get_drowned_share(coding)
             can_be_spiky = form.can_be_spiky(coding)
+            marks = coding.fed_back[:, 0] if has_errors else np.empty(0, bool)
 
             def rotate(values: NDArray, blocks: slice) -> None:
-                entries = _flatten_entries(coding, blocks)
-                kernels.encode(values, factor, flips, entries, drowned, can_be_spiky, rows[blocks])
+                rule = flips, _flatten_entries(coding, blocks), drowned, can_be_spiky
+                feedback = marks[blocks], old[blocks].reshape(-1), new[blocks].reshape(-1)
+                kernels.encode(
+                    values, factor, *rule, rows[blocks], *feedback, coding.may_be_clipped
+                )
 
-            return PartialEncoding(rotate, lambda: self._finish_rows(role, None, rows))
-        old, new = self._open_error(role, rows, count)
+            return PartialEncoding(rotate, finish)
         is_scaled = self.partition.scales_entries
         rules = coding.is_update, coding.follows_update, coding.may_be_clipped
 
@@ -596,7 +629,7 @@ class PartReducer(Stateful):
             scaling = is_scaled, _flatten_entries(coding, blocks), np.ascontiguousarray(active)
             kernels.encode(values, factor, *errors, rows[blocks], *scaling, *rules)
 
-        return PartialEncoding(add, lambda: self._finish_rows(role, new, rows))
+        return PartialEncoding(add, finish)
 
     def _encode_blocks(self, blocks: Array) -> Array:
         """Return the bytes of the ``blocks`` of one sender or of several."""
@@ -632,7 +665,7 @@ class PartReducer(Stateful):
             return rows.reshape(-1)
         coding = self._find_coding(role, like, count)
         new = None
-        if self._format.feeds_back_errors:
+        if self._format.feeds_back_errors or coding.fed_back is not None:
             old, new = self._open_error(role, like, count)
             if new is not old:  # a fused stage updates the errors in place
                 new[...] = old
@@ -685,14 +718,28 @@ class PartReducer(Stateful):
         is_on_host = role == "owner" and not is_tensor(like)
         scales = self._find_own_scales() if is_on_host else self._place_scales(like)
         coding = self._describe_round(scales, like)
-        if is_on_host:
-            return coding
+        fed_back = self._mark_fed_back(like)
+        if is_on_host:  # its scales are those of its part already
+            return coding._replace(
+                fed_back=None if fed_back is None else fed_back[self._own_blocks]
+            )
+        coding = coding._replace(fed_back=fed_back)
         if role == "owner":
             return _select_piece(coding, self._own_blocks)
-        if coding.entries is None or count == len(coding.entries):
+        if count == self.partition.block_count:
             return coding
-        nodes = count // len(coding.entries)
-        return coding._replace(entries=get_namespace(like).tile(coding.entries, (nodes, 1)))
+        repeats = count // self.partition.block_count, 1
+        return coding.map_blocks(lambda blocks: get_namespace(like).tile(blocks, repeats))
+
+    def _mark_fed_back(self, like: Array) -> Any:
+        """Return ``Coding.fed_back`` of all blocks, beside ``like``."""
+        if not (flags := self.partition.list_fed_back()):
+            return None
+        key = flags, is_tensor(like)
+        if key not in self._marks:
+            counts = [-(-size // self._format.block) for size in self.partition.sizes]
+            self._marks[key] = _move_beside(np.repeat(flags, counts)[:, None], like)
+        return self._marks[key]
 
     def _open_error(self, role: str, like: Array, count: int) -> tuple[Any, Any]:
         """Return the error of ``role`` beside ``like``, and the memory for its next value."""

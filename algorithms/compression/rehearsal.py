@@ -31,7 +31,12 @@ def draw_values(rng: np.random.Generator, blocks: int, block: int, dtype: np.dty
 
 
 def rehearse_all_reduce(
-    partition: Partition, device: "torch.device", entries: int, senders: int, has_owners: bool
+    partition: Partition,
+    device: "torch.device",
+    entries: int,
+    senders: int,
+    has_owners: bool,
+    fed_back: bool = False,
 ) -> None:
     """Prepare the stages that ``PartReducer`` runs on a ``device``, if it is going to fuse them.
 
@@ -41,12 +46,15 @@ def rehearse_all_reduce(
         entries: The size of the whole model.
         senders: How many nodes' parts the device averages; 0 if the host does.
         has_owners: As for ``PartReducer``.
+        fed_back: Whether two bits feed their errors back.
     """
     import torch
 
     if partition.format.block > 1 and may_fuse(torch.empty(0, device=device), entries):
         nodes = max(senders, 1)
-        small = partition.resize([BLOCKS * nodes * partition.format.block], nodes)
+        small = partition.resize(
+            [BLOCKS * nodes * partition.format.block], nodes, fed_back=fed_back
+        )
         with preparing():
             _run_rounds(PartReducer(small, 0, has_owners), device, senders)
 

@@ -1,11 +1,13 @@
-"""The rows of an all-reduce with two bits per entry, or one. No error is fed back.
+"""The rows of an all-reduce with two bits per entry, or one.
 
 Each entry has a size of at most 1. With the rotation H D of ``rotated``, a block x is sent as
 
     u = D x / size ;  r = H u ;  q = the levels of r ;  scale = <u, u> / <q, r>
 
 and decoded as size D H (scale q). With that scale the error is orthogonal to u, and its mean over
-the signs D is nearly zero (EDEN; Vargaftik et al., ICML 2022). D changes with every round.
+the signs D is nearly zero (EDEN; Vargaftik et al., ICML 2022). D changes with every round. So no
+error is fed back, except in the blocks of SGD and Muon, for which that noise is too much. They have
+the scale with the least squared error, <u, H q> / <H q, H q>, and feed all of that error back.
 
 A rotation spreads the error evenly over the block, and Adam would follow it with full steps in an
 entry whose own gradient is far smaller. So the sender chooses one of three codes for each block:
@@ -73,6 +75,7 @@ TIE = 2.0**-17  # a mean of levels may rotate to zero, whose sign should not dep
 OFFSET = 2.0**-6  # is added to H q, whose zeros would otherwise look like those of the input
 SMALL = 2.0**-30
 MIN_SCALE = 2.0**-74  # a smaller one is sent as zero, so no product is subnormal
+OVERFLOWING_SCALE = INFINITY - (9 << EXPONENT)  # its bits; H q is below 2^9
 SIGN_PERIOD = 1021  # rounds, after which D repeats. A device then needs no upload in a round.
 
 # An entry's byte is its boost in eighths of a bit: its size is about 2^(-byte / 8).
@@ -102,7 +105,9 @@ class Tables(NamedTuple):
     levels: Any
     factors: Any
 
-    is_constant = True  # type: ignore[misc]
+    @property
+    def is_constant(self) -> bool:
+        return True
 
 
 class BlockPlan(NamedTuple):
@@ -230,7 +235,7 @@ class RotatedRows(ScaledFormat):
         """Return whether the round may have SPIKY blocks. Their deep sizes would harm SGD."""
         return self._is_adaptive and coding.is_update
 
-    def encode(self, blocks: Any, coding: Coding, is_active: Any = None) -> tuple[Any, None]:
+    def encode(self, blocks: Any, coding: Coding, is_active: Any = None) -> tuple[Any, Any]:
         lib = get_namespace(blocks)
         values = blocks * self.get_flips(coding)
         if coding.entries is not None:
@@ -257,7 +262,16 @@ class RotatedRows(ScaledFormat):
             energies = lib.where(codes == SPIKY, spiky_energies, energies)
             products = lib.where(codes == SPIKY, spiky_products, products)
         trailers = _write_scales(energies / products.clip(min=1) * largest) + codes
-        return append_trailers(pack_fields(fields, self.bits), trailers), None
+        data = pack_fields(fields, self.bits)
+        rows = append_trailers(data, trailers)
+        if coding.fed_back is None:
+            return rows, None
+        levels = self._read_levels(rows, coding)
+        best = _add_rows(values * levels) / _add_rows(levels * levels).clip(min=MIN_SCALE)
+        fitted = _write_scales(best.clip(min=0) * largest) + codes
+        trailers = lib.where(coding.fed_back, fitted, trailers)
+        rounded = self._scale_levels(levels, trailers, coding)
+        return append_trailers(data, trailers), lib.where(coding.fed_back, rounded, blocks)
 
     def _plan_blocks(self, values: Any, squares: Any, energies: Any, coding: Coding) -> BlockPlan:
         """Return all that two bits need to know of the ``values`` before their rotation."""
@@ -289,10 +303,16 @@ class RotatedRows(ScaledFormat):
         return levels * _look_up(tables.factors, indices) if self.bits == 2 else levels
 
     def decode(self, rows: Any, coding: Coding) -> Any:
-        values = self._read_levels(rows, coding) * self.get_flips(coding)
+        return self._scale_levels(self._read_levels(rows, coding), read_trailers(rows), coding)
+
+    def _scale_levels(self, levels: Any, trailers: Any, coding: Coding) -> Any:
+        values = levels * self.get_flips(coding)
         if coding.entries is not None:
             values = values * _read_sizes(coding.entries)
-        return values * view_as(_read_scale_bits(read_trailers(rows)), np.float32)
+        return values * view_as(_read_scale_bits(trailers), np.float32)
+
+    def has_overflow(self, rows: Any) -> Any:
+        return _read_scale_bits(read_trailers(rows)).max() >= OVERFLOWING_SCALE
 
     def are_entries_valid(self, entries: NDArray) -> bool:
         return bool(entries.max(initial=0) <= MAX_EIGHTHS)

@@ -7,6 +7,7 @@ Encoding and decoding are pure functions, so that ``torch.compile`` can fuse the
 whole block has the shape ``[m, 1]``.
 """
 
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -43,6 +44,7 @@ class Coding(NamedTuple):
         had_overflow: Whether a mean has overflowed since the errors were written. It is a tensor
             if only a device knows that.
         entries: Each entry's byte of the ``EntryScales``, or None for the initial ones.
+        fed_back: Which blocks of rotated rows feed their errors back, ``[m, 1]``; None if none.
         tables: The format's constants, beside the values.
     """
 
@@ -52,7 +54,16 @@ class Coding(NamedTuple):
     may_be_clipped: Any = False
     had_overflow: Any = False
     entries: Any = None
+    fed_back: Any = None
     tables: Any = None
+
+    def map_blocks(self, function: Callable[[Any], Any]) -> "Coding":
+        """Return the coding of other blocks, given a ``function`` that selects or repeats them."""
+        entries, fed_back = self.entries, self.fed_back
+        return self._replace(
+            entries=None if entries is None else function(entries),
+            fed_back=None if fed_back is None else function(fed_back),
+        )
 
 
 def may_hold(flag: Any) -> bool:

@@ -177,7 +177,8 @@ def allreduce(
             few steps for any number of workers, and "halving" has both for 2^k workers.
         compressor: "bf16", "int8" or "int4", with error feedback. They send 2, 3.9 or 7.7 times
             fewer bytes than float32, at any number of workers. "rotated2" and "rotated1" send 15
-            and 28 times fewer, with unbiased noise in place of error feedback.
+            and 28 times fewer, with unbiased noise in place of error feedback. For SGD and Muon,
+            "rotated2" feeds its errors back too.
         hook: "bf16" or "powersgd": PyTorch's communication hook, as in ``ddp(hook=bf16)``. It is
             only for a script on an emulated fleet.
         rank: PowerSGD's ``matrix_approximation_rank``; 4 by default.

@@ -2,6 +2,7 @@
 
 import sys
 from collections.abc import Hashable, Sequence
+from functools import partial
 from itertools import accumulate
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -74,6 +75,10 @@ class Bucket(NamedTuple):
     entries: slice
 
 
+def _select_flags(flags: Sequence[bool | None], indices: Sequence[int]) -> list[bool | None]:
+    return [flags[index] for index in indices]
+
+
 class Layout(NamedTuple):
     """The sizes, compression and device of the values that a round transfers.
 
@@ -85,6 +90,8 @@ class Layout(NamedTuple):
         reuses_memory: Whether rounds are so frequent that a mean's memory should stay allocated.
         is_addressed: Whether the values are bytes for single members, and have no mean.
         may_be_clipped: Whether the mean is a gradient that may be clipped before it is applied.
+        fed_back: For each tensor, whether two bits feed its errors back; None until that is known.
+            The list's owner may change it. Without it, no tensor's are.
     """
 
     compressor: Compressor | None
@@ -94,6 +101,7 @@ class Layout(NamedTuple):
     reuses_memory: bool = False
     is_addressed: bool = False
     may_be_clipped: bool = False
+    fed_back: Sequence[bool | None] = ()
 
     @property
     def is_scaled(self) -> bool:
@@ -118,13 +126,19 @@ class Layout(NamedTuple):
             for indices in groups
         ]
 
-    def make_partition(self, sizes: Sequence[int], dtype: np.dtype, owners: int) -> "Partition":
-        """Return how the bucket with tensors of these ``sizes`` is divided among its owners."""
+    def make_partition(self, indices: Sequence[int], dtype: np.dtype, owners: int) -> "Partition":
+        """Return how a bucket, given by its tensors' ``indices``, is divided among its owners."""
         from offbeat.algorithms.compression.partition import Partition
 
-        longest = max(self.sizes, default=0)
         return Partition(
-            self.compressor, sizes, dtype, owners, longest, self.scales_entries, self.may_be_clipped
+            self.compressor,
+            [self.sizes[index] for index in indices],
+            dtype,
+            owners,
+            longest=max(self.sizes, default=0),
+            scales_entries=self.scales_entries,
+            may_be_clipped=self.may_be_clipped,
+            list_fed_back=partial(_select_flags, self.fed_back, indices) if self.fed_back else None,
         )
 
     def prepare_device(self, dtype: np.dtype, senders: int = 0, has_owners: bool = True) -> None:
@@ -134,9 +148,13 @@ class Layout(NamedTuple):
         import torch
 
         from offbeat.algorithms.compression.rehearsal import rehearse_all_reduce
+        from offbeat.algorithms.compression.rotated import RotatedPairs
 
         partition, device = self.make_partition([], dtype, 1), self.device or torch.device("cpu")
-        rehearse_all_reduce(partition, device, sum(self.sizes), senders, has_owners)
+        is_two_bits = has_owners and isinstance(self.compressor, RotatedPairs)
+        flags = set(self.fed_back if is_two_bits else ()) or {False}
+        for fed_back in (False, True) if None in flags else map(bool, flags):
+            rehearse_all_reduce(partition, device, sum(self.sizes), senders, has_owners, fed_back)
 
 
 class WeightedSum:

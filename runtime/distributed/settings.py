@@ -197,6 +197,7 @@ class Setup(NamedTuple):
             self.is_adaptive,
             reuses_memory=self.holds_one_model,
             may_be_clipped=True,
+            fed_back=self.parameters.fed_back,
         )
 
     @property
@@ -326,6 +327,7 @@ def make_setup(
         settings["algorithm"] = str(server_method.spec or _describe_object(server_method))
         tensors, has_optimizer = parameters.parameters(), optimizer is not None
         needs = find_method_needs(server_method, tensors, run_nodes or nodes, has_optimizer)
+    parameters.note_optimizer(optimizer)
     setup = Setup(
         parameters,
         network,

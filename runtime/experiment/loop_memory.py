@@ -7,6 +7,7 @@ It counts "models": vectors of the trainable parameters in float32, also if they
 from typing import TYPE_CHECKING, NamedTuple
 
 from offbeat.algorithms.compression.contract import is_rotated
+from offbeat.algorithms.compression.rotated import RotatedPairs
 from offbeat.algorithms.gossip.contract import Gossip
 from offbeat.runtime.experiment.memory import ADAM_STATES, COMPRESSION_MODELS, count_peer_models
 from offbeat.runtime.experiment.training import (
@@ -55,18 +56,22 @@ def estimate_loop_memory(
     neighbours: int = 2,
     is_fixed: bool = True,
     adaptive_workers: int = 0,
+    gains_from_feedback: bool = False,
 ) -> LoopMemory:
     """Return what a rank needs for ``method``, if its model is on a GPU and the group is NCCL.
 
     ``offload`` and ``fragments`` are those of ``DistributedOptimizer``. A gossip node has so many
     ``neighbours`` in all rounds together, on a graph that ``is_fixed`` or changes.
     ``adaptive_workers`` is the number of workers if their optimiser is like Adam, and otherwise 0.
+    ``gains_from_feedback`` is whether it is SGD or Muon, for which two bits keep their errors.
     """
     if not isinstance(method, Gossip):
         return _estimate_replicated_server(method, adaptive_workers)
     if (method._may_sum_copies or method._exchanges_in_pairs) and not method.exact:
         return LoopMemory(_count_tracking_models(method, neighbours, is_fixed), 0)
     errors = ROTATION_SIZES if is_rotated(method.compressor) else QUANTISATION_ERRORS
+    if gains_from_feedback and isinstance(method.compressor, RotatedPairs):
+        errors += QUANTISATION_ERRORS
     if has_gradient_rounds(method):
         # A round that may be repeated holds the errors from before it too.
         vectors = ROUND_VECTORS + (0 if method.exact else 2 * errors + ENCODED)

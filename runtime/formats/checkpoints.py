@@ -76,6 +76,13 @@ def _upgrade_6_to_7(state: State, experiment: Experiment) -> None:
         state["optimizer"] = optimizer.convert_state(state["x"], state["optimizer"], form)
 
 
+def _upgrade_7_to_8(state: State, experiment: Experiment) -> None:
+    """Format 8 adds the rounding errors of an all-reduce of two bits, for SGD and Muon.
+
+    An earlier state has none, so they start from zero.
+    """
+
+
 MIGRATIONS: Mapping[int, Callable[[State, Experiment], None]] = {
     1: upgrade_1_to_2,
     2: upgrade_2_to_3,
@@ -83,6 +90,7 @@ MIGRATIONS: Mapping[int, Callable[[State, Experiment], None]] = {
     4: upgrade_4_to_5,
     5: _upgrade_5_to_6,
     6: _upgrade_6_to_7,
+    7: _upgrade_7_to_8,
 }
 
 

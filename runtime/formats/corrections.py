@@ -9,7 +9,7 @@ import re
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
-REVISION = 10  # up to 3 it is the checkpoint format: 1 and 3 are the two 0.1 releases
+REVISION = 11  # up to 3 it is the checkpoint format: 1 and 3 are the two 0.1 releases
 FIRST_REVISION = 1
 FIRST_MEASURING_REVISION = 9  # before it, the presets had only rate=fixed
 LAST_UNRECORDED_REVISION = 3
@@ -180,6 +180,12 @@ def _quantises_for_optimizer(settings: Settings) -> bool:
     is_adaptive = "optimizer" in settings and _get_option(settings, "optimizer", "name") != "SGD"
     is_all_reduce = _is_method("allreduce", "async-allreduce")(settings)
     return is_adaptive and is_all_reduce and _uses("int4", "int8")(settings)
+
+
+def _feeds_back_two_bits(settings: Settings) -> bool:
+    name = str(_get_option(settings, "optimizer", "name"))
+    is_affected = not settings.get("optimizer") or name.endswith(("SGD", "Muon"))
+    return is_affected and _uses("rotated2")(settings)
 
 
 def _adds_privacy_noise(settings: Settings) -> bool:
@@ -385,6 +391,7 @@ CORRECTIONS = (
         _corrects_drift,
     ),
     Correction(10, "motef's presets now derive another gamma, which is stable", _derives_gamma),
+    Correction(11, "two bits now feed back the errors of SGD and Muon", _feeds_back_two_bits),
 )
 
 

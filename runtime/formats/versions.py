@@ -7,7 +7,7 @@ from typing import Any
 
 from offbeat.core.errors import StorageError
 
-CHECKPOINT_FORMAT = 7
+CHECKPOINT_FORMAT = 8
 RUN_FORMAT = 3
 STUDY_FORMAT = 2
 LAUNCH_STATE_FORMAT = 5

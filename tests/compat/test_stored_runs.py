@@ -42,6 +42,7 @@ FORMATS = {  # of each release's checkpoints, the oldest first
     "4edfb115": 6,
     "0.11.0.dev": 7,
     "4a0be34a": 7,
+    "0.12.0.dev": 8,
 }
 RUNS = [(release, name) for release, runs in EXPECTED.items() for name in runs]
 WITH_ENGINES = [release for release in EXPECTED if release.endswith("/engines")]

@@ -83,7 +83,9 @@ QUANTISED = {  # from format 3 on
     "allreduce, int8": ("allreduce(compressor=int8)", True, 1),
     "async-allreduce, int4": ("async-allreduce(compressor=int4)", True, 1),
 }
+TWO_BITS = "allreduce, two bits for SGD"  # from format 9 on, with its rounding errors
 STORED = QUANTISED | {
+    TWO_BITS: ("allreduce(lr=0.05, momentum=0.9, compressor=rotated2)", False, 1),
     "async-diloco": (f"async-diloco(step_counts={[[1, 2]] * N})", True, 3),
     "async-diloco, unequal": (
         f"async-diloco(step_counts={[[1, 2], [2, 1], [3, 0], [1, 2]]})",

@@ -15,7 +15,7 @@ def draw_signs(number):
     return torch.tensor([1.0 if byte >> i & 1 else -1.0 for byte in digest for i in range(8)])
 
 
-def round_block(u, bits, can_be_spiky, drowned_ratio):
+def round_block(u, bits, can_be_spiky, drowned_ratio, is_fed_back):
     """Return the levels, their scale of seven bits, and whether the block is spiky."""
     is_nonzero, norm = u != 0, u.norm()
     if not is_nonzero.any():
@@ -34,6 +34,8 @@ def round_block(u, bits, can_be_spiky, drowned_ratio):
             q[rotated.abs() > 0.996 * norm] *= 3
         levels = (H.T @ q + 1 / 64) * (is_nonzero if bits == 2 else 1)
         scale = norm**2 / (q @ rotated)
+    if is_fed_back:
+        scale = (u @ levels / (levels @ levels)).clamp(min=0)
     mantissa, exponent = torch.frexp(scale.float().double())
     return (
         levels,
@@ -43,10 +45,23 @@ def round_block(u, bits, can_be_spiky, drowned_ratio):
 
 
 class PlainRotatedMean:
-    def __init__(self, compressor, sizes, is_adaptive):
+    def __init__(self, compressor, sizes, is_adaptive, fed_back=None):
         self.bits, self.sizes, self.round = int(compressor[-1]), sizes, 0
         self.is_adaptive = is_adaptive and self.bits == 2
         self.eighths = torch.zeros(sum(-(-size // 128) for size in sizes), 128, dtype=torch.int64)
+        pairs = zip(sizes, fed_back or [False] * len(sizes), strict=True)
+        self.fed_back = [flag for size, flag in pairs for _ in range(0, size, 128)]
+        self.errors = {}  # by block, and by sender or "owner"
+
+    def send(self, block, node, values, units, rule):
+        """Return the levels, the scale and the kind of ``values / units``, and keep its error."""
+        if not self.fed_back[block]:
+            return round_block(values / units, *rule, False)
+        error = self.errors.get((block, node), 0 * values)
+        owed = values if 0 < values.abs().max() < error.abs().max() else values + error
+        levels, scale, is_spiky = round_block(owed * (values != 0) / units, *rule, True)
+        self.errors[block, node] = owed - levels * scale * units
+        return levels, scale, is_spiky
 
     def update_sizes(self, eighths, levels, is_spiky):
         gain, is_active = 2 if self.round < 16 else 1, levels != 0
@@ -67,11 +82,12 @@ class PlainRotatedMean:
         is_update, means = self.round < 16 or self.round % 4 == 0, []
         drowned_ratio = 128**0.5 if self.is_adaptive and self.round < 16 else 128
         rule = self.bits, is_update and self.is_adaptive, drowned_ratio
-        for by_node, eighths in zip(torch.cat(padded, 1).split(128, 1), self.eighths, strict=True):
+        for block, by_node in enumerate(torch.cat(padded, 1).split(128, 1)):
+            eighths = self.eighths[block]
             sizes = 2.0 ** -(eighths // 8).double() * (1 - eighths % 8 / 16)
-            sent = [round_block(first * block / sizes, *rule) for block in by_node]
+            sent = [self.send(block, i, one, first * sizes, rule) for i, one in enumerate(by_node)]
             mean = first * sum(levels * scale for levels, scale, _ in sent) * (1 / len(rows))
-            levels, scale, is_spiky = round_block(second * mean, *rule)
+            levels, scale, is_spiky = self.send(block, "owner", mean * sizes, second * sizes, rule)
             means.append(second * levels * scale * sizes)
             if scale and is_update:
                 self.update_sizes(eighths, levels, is_spiky)

@@ -84,7 +84,9 @@ def train_allreduce(compressor, steps, may_be_clipped=False, is_sgd=False, is_ad
     )
     average = PlainMean(compressor, [p.numel() for p in parameters], may_be_clipped)
     if "rotated" in compressor:
-        average = PlainRotatedMean(compressor, average.sizes, is_adaptive)
+        average = PlainRotatedMean(
+            compressor, average.sizes, is_adaptive, [is_sgd] * len(parameters)
+        )
     for _ in range(steps):
         losses = [nn.functional.mse_loss(model(inputs[i]), targets[i]) for i in range(N)]
         mean = average([parameters_to_vector(torch.autograd.grad(f, parameters)) for f in losses])

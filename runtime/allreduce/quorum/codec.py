@@ -49,7 +49,8 @@ class LayoutCodec:
         self.dtype = dtype
         self.buckets = layout.list_buckets(dtype.itemsize)
         self.reducers = [
-            PartReducer(layout.make_partition(bucket.sizes, dtype, 1), 0) for bucket in self.buckets
+            PartReducer(layout.make_partition(bucket.indices, dtype, 1), 0)
+            for bucket in self.buckets
         ]
         self.place = 0
         self.averaged: dict[int, AveragedPart] = {}
@@ -60,7 +61,7 @@ class LayoutCodec:
     def divide_parts(self, members: int, place: int) -> None:
         """Divide each bucket into ``members`` parts, of which this node owns number ``place``."""
         for index, bucket in enumerate(self.buckets):
-            partition = self.layout.make_partition(bucket.sizes, self.dtype, members)
+            partition = self.layout.make_partition(bucket.indices, self.dtype, members)
             self.reducers[index] = self.reducers[index].change_nodes(partition, place)
         self.place, self.averaged = place, {}
 

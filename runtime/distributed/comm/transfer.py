@@ -75,9 +75,12 @@ class CollectiveTransfer:
         if self._network.partition is not None:
             compressor, settings = self._network.method.compressor, self._network.settings
             rules = {"scales_entries": settings.is_adaptive, "may_be_clipped": settings.clips_mean}
-            layouts = [Layout(compressor, sizes, None, **rules) for sizes in fragments]
-            form = self._network.dtype, len(self._side.ranks)
-            partitions = [layout.make_partition(layout.sizes, *form) for layout in layouts]
+            partitions = []
+            for sizes in fragments:
+                fed_back = [settings.gains_from_feedback] * len(sizes)
+                layout = Layout(compressor, sizes, None, fed_back=fed_back, **rules)
+                form = self._network.dtype, len(self._side.ranks)
+                partitions.append(layout.make_partition(range(len(sizes)), *form))
             self._by_parts = [PartitionedMean(self._side, one) for one in partitions]
 
     def allocate(self, like: Array, buffer_entries: int) -> Array:

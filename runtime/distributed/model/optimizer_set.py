@@ -90,6 +90,7 @@ class OptimizerSet:
     """
 
     def __init__(self, parameters: LoopParameters, writes_weights: bool = False) -> None:
+        self._parameters = parameters
         self._writes_weights = writes_weights
         self._copy_checks: WeakKeyDictionary[Optimizer, WeightCopyCheck] = WeakKeyDictionary()
         self._trainable = list(parameters.trainable.values())
@@ -179,6 +180,7 @@ class OptimizerSet:
         others = self.in_use.items()
         self.in_use = {key: one for key, one in others if own.isdisjoint(list_parameter_ids(one))}
         self.in_use[number] = self.allowed[number] = optimizer
+        self._parameters.note_optimizer(optimizer)
         self.on_add(optimizer)
 
     def remove(self, number: int) -> None:

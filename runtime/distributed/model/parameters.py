@@ -9,6 +9,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
+from torch.optim import Optimizer
 
 from offbeat.core.array_types import Array
 from offbeat.core.errors import ConfigError
@@ -18,6 +19,7 @@ from offbeat.core.tensors import is_tensor, to_numpy
 from offbeat.runtime.compute.flat import list_trainable
 from offbeat.runtime.distributed.model.adapters import Adapters
 from offbeat.runtime.distributed.torch_internals import get_buffer_table, get_version
+from offbeat.workers.work.optimizers.torch_optim import gains_from_feedback
 
 SUMMED_ENTRIES = 2**23  # at a time
 
@@ -73,6 +75,8 @@ class LoopParameters(ParameterVector):
         is_rounded: Whether a parameter has fewer digits than the vector.
         adapters: The layers that may merge trainable parameters into others.
         damage: The error message if an edit has left the model unfit for training; else "".
+        fed_back: For each trainable parameter, whether its optimiser ``gains_from_feedback``; None
+            while it has none.
 
     Raises:
         ConfigError: There are none, or they are on several devices.
@@ -102,6 +106,15 @@ class LoopParameters(ParameterVector):
         self._ids = set(map(id, named.values()))
         self.adapters = Adapters(module, self.trainable.values())
         self.damage = ""
+        self.fed_back: list[bool | None] = [None] * len(self.trainable)
+
+    def note_optimizer(self, optimizer: Optimizer | None) -> None:
+        """Update ``fed_back`` in place. None stands for a method's own SGD on all parameters."""
+        groups = () if optimizer is None else optimizer.param_groups
+        own = {id(p) for group in groups for p in group["params"]}
+        for index, p in enumerate(self.trainable.values()):
+            if optimizer is None or id(p) in own:
+                self.fed_back[index] = optimizer is None or gains_from_feedback(type(optimizer))
 
     def parameters(self) -> list[Tensor]:
         """Return the parameters that were trainable at first; ``check_shared`` refuses others."""

@@ -25,6 +25,8 @@ The formats differ as follows:
 - Format 8 adds the form of AsGrad's steps, its incomplete mean gradient and the scales of its small
   entries. ``formats/step_forms.py`` has the form of an earlier state. Delayed Nesterov's control
   variates start from zero if a state lacks them.
+- Format 9 adds the rounding errors of two bits, for the parameters of SGD and Muon. They start from
+  zero if a state lacks them.
 """
 
 import json
@@ -41,7 +43,7 @@ from offbeat.core.state import Tree, extract_arrays, insert_arrays
 from offbeat.core.tensors import to_numpy
 
 KEY = "offbeat"
-FORMAT = 8
+FORMAT = 9
 ALL_RANKS = "all ranks"
 SUMMARY_KEYS = ("format", "settings", "steps", "bytes", "index", "parameters")
 

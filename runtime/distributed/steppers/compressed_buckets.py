@@ -33,7 +33,7 @@ class CompressedBuckets:
         transport: Connects the ranks.
         island: Connects the ranks that have the same buckets as this rank, if there are any.
         layout: Specifies the compressor and the device.
-        sizes: The lengths of the tensors in each bucket. An empty bucket is never started.
+        buckets: The indices of the tensors in each bucket. An empty bucket is never started.
         dtype: The type in which the means are computed.
     """
 
@@ -42,28 +42,31 @@ class CompressedBuckets:
         transport: Transport,
         island: Transport | None,
         layout: Layout,
-        sizes: Sequence[Sequence[int]],
+        buckets: Sequence[Sequence[int]],
         dtype: torch.dtype,
     ) -> None:
         self._transport = transport
         self._is_in_island = island is not None
         self._dtype = dtype
         self._is_scaled = layout.is_scaled
-        layouts = {
-            number: layout._replace(sizes=lengths)
-            for number, lengths in enumerate(sizes)
-            if any(lengths)
+        filled = {
+            number: indices
+            for number, indices in enumerate(buckets)
+            if any(layout.sizes[index] for index in indices)
         }
         is_on_host = layout.device is None and transport.device.type == "cpu"
-        self._has_thread = is_on_host and island is None and len(layouts) > 1
+        self._has_thread = is_on_host and island is None and len(filled) > 1
         self._wire = transport.open_for_threads() if self._has_thread else transport
         array_dtype = dtype_of(torch.empty(0, dtype=dtype))
         owners = count_owners(transport, island)
         adds_on_device = self._wire.device.type != "cpu"
         layout.prepare_device(array_dtype, len(transport.ranks) * adds_on_device)
         self._means: dict[int, PartitionedMean] = {}
-        for number, bucket in layouts.items():
-            partition = bucket.make_partition(bucket.sizes, array_dtype, owners)
+        for number, indices in filled.items():
+            # The blocks of a bucket are no longer than its own longest tensor.
+            own = set(indices)
+            sizes = [size * (index in own) for index, size in enumerate(layout.sizes)]
+            partition = layout._replace(sizes=sizes).make_partition(indices, array_dtype, owners)
             self._means[number] = PartitionedMean(self._wire, partition, island)
         # The averaging in progress:
         self._pipeline = self._make_pipeline()

@@ -117,10 +117,10 @@ class GradientAverager:
         self._island = island
         self.compressed = None
         if layout.compressor is not None:
-            sizes = [
-                [parameters.sizes[index] for index in bucket.indices] for bucket in self._buckets
-            ]
-            self.compressed = CompressedBuckets(transport, island, layout, sizes, parameters.dtype)
+            buckets = [bucket.indices for bucket in self._buckets]
+            self.compressed = CompressedBuckets(
+                transport, island, layout, buckets, parameters.dtype
+            )
         self._is_enabled = True
         self._has_failed_alone = False
         self.follows_backward = on_means is not None or not ranks.is_in_island

@@ -129,7 +129,7 @@ class GlooMean:
         layout.prepare_device(dtype)
         owners = count_owners(transport, island)
         self.means = [
-            PartitionedMean(transport, layout.make_partition(bucket.sizes, dtype, owners), island)
+            PartitionedMean(transport, layout.make_partition(bucket.indices, dtype, owners), island)
             for bucket in (() if layout.compressor is None else layout.list_buckets(dtype.itemsize))
         ]
 

@@ -90,6 +90,8 @@ def _make_settings(experiment: Experiment, is_scheduled: bool) -> NetworkSetting
         mean_clip=experiment.mean_clip,
         clips_mean=_clips_mean(experiment),
         is_adaptive=_is_adaptive(experiment),
+        gains_from_feedback=experiment.optimizer is None
+        or experiment.optimizer.gains_from_feedback,
         task=task,
         work=experiment.work,
         first_progress=RunLength(experiment).plan_round(0, 0.0) if follows_run else None,

@@ -5,7 +5,7 @@ from bisect import bisect_right
 from collections.abc import Sequence
 from copy import copy
 from dataclasses import dataclass
-from functools import cached_property, lru_cache
+from functools import cached_property, lru_cache, partial
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -336,6 +336,7 @@ class Network:
             self.topology.n,
             scales_entries=self.settings.is_adaptive,
             may_be_clipped=self.settings.clips_mean,
+            list_fed_back=partial(list, [self.settings.gains_from_feedback] * len(sizes)),
         )
 
     def is_partitioned(self, k: int) -> bool:

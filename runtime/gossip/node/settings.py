@@ -38,6 +38,7 @@ class NetworkSettings:
         clips_mean: Whether the run clips the mean gradient, with or without an optimiser.
         is_adaptive: Whether the mean gradient is for an optimiser such as Adam, so that its small
             entries need fine steps of quantisation.
+        gains_from_feedback: Whether it is for SGD or Muon, so that two bits feed their errors back.
         task: The task on which the nodes compute their jobs; None if their caller does that.
         work: The update rule of a job.
         first_progress: The run's progress at its start, if the schedule follows the run.
@@ -59,6 +60,7 @@ class NetworkSettings:
     mean_clip: "MeanClip | None" = None
     clips_mean: bool = False
     is_adaptive: bool = False
+    gains_from_feedback: bool = False
     task: Task | None = None
     work: Work = field(default_factory=gradient)
     first_progress: RunProgress | None = None

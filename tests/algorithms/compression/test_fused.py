@@ -82,13 +82,25 @@ def run_mixed_rounds(partition, device):
 
 @pytest.mark.parametrize(
     ("compressor", "is_adaptive"),
-    [("int4", True), ("int4", False), ("int8", True), ("rotated2", True), ("rotated1", False)],
+    [
+        ("int4", True),
+        ("int4", False),
+        ("int8", True),
+        ("rotated2", True),
+        ("rotated2", False),
+        ("rotated1", False),
+    ],
 )
 @pytest.mark.parametrize("device", DEVICES)
 def test_a_fused_node_decodes_the_bits_of_the_others(device, compressor, is_adaptive):
     form = COMPRESSORS.parse(compressor), SIZES, FLOAT32, NODES
-    partition = Partition(*form, scales_entries=is_adaptive, may_be_clipped=True)
-    rehearse_all_reduce(partition, torch.device(device), partition.d, NODES, has_owners=True)
+    partition = Partition(
+        *form,
+        scales_entries=is_adaptive,
+        may_be_clipped=True,
+        list_fed_back=lambda: [not is_adaptive] * 3 + [False] * 2,
+    )
+    rehearse_all_reduce(partition, torch.device(device), partition.d, NODES, True, not is_adaptive)
     graphs, errors = count_graphs(), []
     rounds = zip(
         run_mixed_rounds(partition, device), run_mixed_rounds(partition, None), strict=True

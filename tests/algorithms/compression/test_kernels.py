@@ -166,7 +166,7 @@ def run_all_reduces(name, sizes, rounds, **options):
         ]
         sent += [one.tobytes() for one in (*data, *means)]
         for node in nodes:
-            vectors += [] if "rotated" in name else [node.state()["sender"], node.state()["owner"]]
+            vectors += [one for role, one in node.state().items() if role in ("sender", "owner")]
             vectors.append(node.decode(np.concatenate(means)))
             sent.append(node.dump_scales())
     return sent, vectors
@@ -191,6 +191,23 @@ def test_all_reduces_have_the_bits_of_the_array_code(
     assert not calls
     sent, vectors = run_all_reduces(name, sizes, rounds, **options)
     assert min(calls["encode"], calls["decode"]) >= 9 * rounds
+    assert [a == b for a, b in zip(sent, expected_bytes, strict=True)] == [True] * len(sent)
+    for actual, expected in zip(vectors, expected_vectors, strict=True):
+        assert_same_bits(actual, expected)
+
+
+@pytest.mark.parametrize("is_adaptive", [False, True])
+def test_two_bits_with_feedback_have_the_bits_of_the_array_code(calls, is_adaptive):
+    sizes, flags = [9001, 1, 128, 0, 4099], [True, False, True, True, False]
+    options = {
+        "scales_entries": is_adaptive,
+        "may_be_clipped": True,
+        "list_fed_back": lambda: flags,
+    }
+    with reference_path():
+        expected_bytes, expected_vectors = run_all_reduces("rotated2", sizes, 22, **options)
+    sent, vectors = run_all_reduces("rotated2", sizes, 22, **options)
+    assert calls["encode"] >= 9 * 22
     assert [a == b for a, b in zip(sent, expected_bytes, strict=True)] == [True] * len(sent)
     for actual, expected in zip(vectors, expected_vectors, strict=True):
         assert_same_bits(actual, expected)
@@ -303,7 +320,19 @@ def test_a_loop_refuses_arrays_of_other_sizes_before_it_reads_them(checked_loops
         "decode_rotated": (codes[:32], most, x[:128], x, 1.0, True),
         "encode_rows": (x, 1.0, x, x, rows, True, entries, rows, True, True, True),
         "decode_rows": (rows, True, entries, True, x, True),
-        "encode_rotated_rows": (x, 1.0, x[:128], entries, 0.1, True, np.ones((2, 34), "u1")),
+        "encode_rotated_rows": (
+            x,
+            1.0,
+            x[:128],
+            entries,
+            0.1,
+            True,
+            np.ones((2, 34), "u1"),
+            np.ones(2, bool),
+            x,
+            x.copy(),
+            True,
+        ),
         "decode_rotated_rows": (np.ones((2, 34), "u1"), x[:128], entries, x, True),
         "advance_sizes": (np.ones((2, 18), "u1"), 1, 16, entries),
         "run_program": (

@@ -18,9 +18,13 @@ SIZES = [130, 0, 256, 7, 384, 1]
 ROUNDS = 24
 
 
-def make_reducer(sizes, n, node=None, compressor="rotated2", dtype=np.float32, adapts=True):
+def make_reducer(
+    sizes, n, node=None, compressor="rotated2", dtype=np.float32, adapts=True, fed_back=()
+):
     form = COMPRESSORS.parse(compressor), sizes, np.dtype(dtype), n
-    return PartReducer(Partition(*form, scales_entries=adapts), node)
+    return PartReducer(
+        Partition(*form, scales_entries=adapts, list_fed_back=lambda: fed_back), node
+    )
 
 
 def make_nodes(compressor, n, dtype=np.float32):
@@ -50,6 +54,53 @@ def test_separate_nodes_and_all_at_once_equal_a_plain_loop(compressor):
     assert codes == ({0, 1, 2} if compressor == "rotated2" else {0})
     assert {node.dump_scales() for node in nodes} == {together.dump_scales()}
     assert set(nodes[0].state()) == {"place", "scales"}
+
+
+@pytest.mark.parametrize("adapts", [False, True])
+def test_with_feedback_for_some_tensors_the_nodes_equal_a_plain_loop(adapts):
+    fed_back = [True, False, False, True, True, False]
+    nodes = [
+        make_reducer(SIZES, 3, i, dtype="f8", adapts=adapts, fed_back=fed_back) for i in range(3)
+    ]
+    together = make_reducer(SIZES, 3, dtype="f8", adapts=adapts, fed_back=fed_back)
+    plain = PlainRotatedMean("rotated2", SIZES, adapts, fed_back)
+    for number, values in enumerate(draw_mixed(3, np.float64)):
+        if number == 10:
+            state, nodes[1] = nodes[1].state(), PartReducer(nodes[1].partition, 1)
+            nodes[1].restore(state)
+        mean = together.average_all(values)
+        np.testing.assert_allclose(mean, plain(values), rtol=1e-12)
+        np.testing.assert_array_equal(run_round(nodes, values), [mean] * 3)
+    has_errors = nodes[0].state()["sender"].any(1)
+    assert has_errors.tolist() == [True] * 2 + [False] * 2 + [True] * 4 + [False]
+
+
+def test_with_feedback_the_errors_of_the_means_do_not_add_up():
+    def measure(fed_back):
+        reducer = make_reducer([1024], 4, adapts=False, fed_back=[fed_back])
+        steps = np.random.default_rng(0).standard_normal((400, 4, 1024), np.float32)
+        return np.linalg.norm(sum(reducer.average_all(one) - one.mean(0) for one in steps))
+
+    assert measure(True) < measure(False) / 8  # without feedback they grow 20-fold
+
+
+def test_with_feedback_an_entry_that_is_zero_on_all_nodes_stays_zero():
+    rng, reducer = np.random.default_rng(0), make_reducer([512], 4, adapts=False, fed_back=[True])
+    for _ in range(100):  # other entries in each round, which have errors left from earlier ones
+        values = rng.standard_normal((4, 512), np.float32) * (rng.random((4, 512)) < 0.3)
+        assert not reducer.average_all(values)[~values.any(0)].any()
+
+
+@pytest.mark.parametrize("bad", [np.inf, np.nan])
+def test_with_feedback_an_overflow_clears_the_errors(bad):
+    nodes = [make_reducer(SIZES, 3, i, fed_back=[True] * len(SIZES)) for i in range(3)]
+    steps = draw_mixed(3)
+    steps[5, 1, 3] = bad
+    for values in steps[:6]:
+        means = run_round(nodes, values)
+    assert not np.isfinite(means[0][3])
+    assert not any(node.state()[role].any() for node in nodes for role in ("sender", "owner"))
+    assert np.isfinite(run_round(nodes, steps[6])).all()
 
 
 def measure_misses(compressor, zeros, adapts):

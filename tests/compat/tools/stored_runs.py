@@ -364,6 +364,8 @@ def list_special_runs():
             "optimizer": "AdamW(lr=0.01)",
         },
     )
+    two_bits = {"algorithm": "allreduce(compressor=rotated2)", "task": TIE_FREE}
+    yield "two-bits", two_bits | {"optimizer": "SGD(lr=0.02, momentum=0.9)"}
     yield "ambiguous-edges", {"algorithm": "dsgd", "topology": 'file("~/edges.csv")'}
     yield "directed-edges", {"algorithm": "gradient-push", "topology": 'file("~/arcs.txt")'}
     yield "data-file", {"task": 'logistic("~/samples.svm", batch=4)', "algorithm": "pure"}

@@ -161,7 +161,7 @@ FIRST_NAMES = ["diloco", "allreduce", "motef", "choco, overlapped"]
 FIXED_NAMES = [
     name
     for name in (*FIRST_NAMES, *STORED)
-    if "timed" not in name and name not in gossip_ranks.QUANTISED
+    if "timed" not in name and name not in (*gossip_ranks.QUANTISED, gossip_ranks.TWO_BITS)
 ]
 STORED_CASES = [(1, name) for name in FIRST_NAMES]
 STORED_CASES += [(3, name) for name in gossip_ranks.QUANTISED]
@@ -173,6 +173,7 @@ STORED_CASES += [(5, name) for version, name in STORED_CASES if version == 4]
 STORED_CASES += [(6, name) for version, name in STORED_CASES if version == 5]
 STORED_CASES += [(7, name) for version, name in STORED_CASES if version == 6]
 STORED_CASES += [(8, name) for version, name in STORED_CASES if version == 7]
+STORED_CASES += [(9, name) for version, name in STORED_CASES if version == 8]
 
 
 def read_stored(version, name):
@@ -187,6 +188,21 @@ def test_a_stored_state_continues_as_in_its_release(version, name, pool):
     graph, saved, expected = read_stored(version, name)
     found = pool.run(continue_stored_run, version, name, graph, saved)
     np.testing.assert_allclose(found, expected, rtol=0, atol=1e-12)
+
+
+def test_two_bits_continue_with_their_stored_errors(pool):
+    graph, saved, expected = read_stored(9, gossip_ranks.TWO_BITS)
+    found = pool.run(continue_stored_run, 9, gossip_ranks.TWO_BITS, graph, saved)
+    np.testing.assert_allclose(found, expected, rtol=0, atol=1e-12)
+
+
+def test_two_bits_of_a_state_without_errors_continue_from_zero_errors(pool):
+    stored = torch.load(STATES / "format-8-two-bits.pt", weights_only=True)
+    graph, saved, earlier = stored[gossip_ranks.TWO_BITS]
+    found = pool.run(continue_stored_run, 8, gossip_ranks.TWO_BITS, graph, saved)
+    start = torch.cat([one.flatten() for one in saved[0][0].values()]).numpy()
+    np.testing.assert_array_equal(found[0], found[3])
+    assert np.linalg.norm(found[0] - earlier[0].numpy()) < 0.3 * np.linalg.norm(found[0] - start)
 
 
 @pytest.mark.wide

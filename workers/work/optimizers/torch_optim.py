@@ -13,6 +13,17 @@ if TYPE_CHECKING:
     from torch.optim import Optimizer
 
 
+def gains_from_feedback(optimizer_class: object) -> bool:
+    """Return whether two bits should feed back the errors of an optimiser's gradients.
+
+    SGD and Muon add up their gradients before they scale them, so a late error does no harm. Adam
+    ends worse with it.
+    """
+    from torch.optim import SGD, Muon
+
+    return isinstance(optimizer_class, type) and issubclass(optimizer_class, SGD | Muon)
+
+
 class OptimizerFactory:
     """Builds an optimiser for a model.
 
@@ -52,6 +63,11 @@ class OptimizerFactory:
         from torch.optim import SGD
 
         return getattr(self._factory, "func", self._factory) is SGD
+
+    @property
+    def gains_from_feedback(self) -> bool:
+        """Whether it is known to build an optimiser for which two bits feed their errors back."""
+        return gains_from_feedback(getattr(self._factory, "func", self._factory))
 
     def table(self) -> dict[str, Any]:
         """Return its form in an experiment file."""

@@ -76,6 +76,7 @@ def estimate_host_bytes(setup: Setup) -> int:
         neighbours=max(neighbours, 0),
         is_fixed=topology.period == 1,
         adaptive_workers=topology.n if setup.is_adaptive else 0,
+        gains_from_feedback=any(parameters.fed_back),
     )
     model_bytes = parameters.dim * parameters.dtype.itemsize
     if parameters.device.type not in ("cpu", "mps"):  # Apple's GPU has the host's memory

@@ -130,6 +130,7 @@ class QuorumTransfer(Stateful):
             sizes,
             scales_entries=network.settings.is_adaptive,
             may_be_clipped=network.settings.clips_mean,
+            fed_back=[network.settings.gains_from_feedback] * len(sizes),
         )
         self._rounds = QuorumRounds(
             self,
