@@ -137,7 +137,7 @@ def _make_stand_in(model: WrappedModels, optimizers: Sequence[Optimizer]) -> Opt
         stand_in = SGD(parameters)
     else:
         stand_in = type(type(optimizers[0]).__name__, (SGD,), {})(parameters)
-    vars(stand_in)["step"] = lambda: None
+    vars(stand_in).update(step=lambda: None, originals=optimizers)
     return stand_in
 
 

@@ -109,12 +109,19 @@ class LoopParameters(ParameterVector):
         self.fed_back: list[bool | None] = [None] * len(self.trainable)
 
     def note_optimizer(self, optimizer: Optimizer | None) -> None:
-        """Update ``fed_back`` in place. None stands for a method's own SGD on all parameters."""
-        groups = () if optimizer is None else optimizer.param_groups
-        own = {id(p) for group in groups for p in group["params"]}
-        for index, p in enumerate(self.trainable.values()):
-            if optimizer is None or id(p) in own:
-                self.fed_back[index] = optimizer is None or gains_from_feedback(type(optimizer))
+        """Update ``fed_back`` in place.
+
+        None stands for a method's own SGD on all parameters. An optimiser that has ``originals``
+        only stands in for those.
+        """
+        if optimizer is None:
+            self.fed_back[:] = [True] * len(self.fed_back)
+            return
+        for one in getattr(optimizer, "originals", [optimizer]):
+            own = {id(p) for group in one.param_groups for p in group["params"]}
+            for index, p in enumerate(self.trainable.values()):
+                if id(p) in own:
+                    self.fed_back[index] = gains_from_feedback(type(one))
 
     def parameters(self) -> list[Tensor]:
         """Return the parameters that were trainable at first; ``check_shared`` refuses others."""

@@ -8,6 +8,8 @@ from plain_two_bits import PlainRotatedMean
 from torch import nn
 
 import offbeat
+from offbeat.runtime.distributed.model.parameters import LoopParameters
+from offbeat.runtime.unchanged.replicated import _make_stand_in
 
 STEPS = 6
 # The optimisers of the weights and of the biases, and whether each feeds its errors back.
@@ -54,3 +56,15 @@ def test_a_loop_equals_a_plain_one_with_feedback_for_those_parameters(case, pool
     expected = train_plainly(case)
     for found in pool.run(train_on_rank, case):
         np.testing.assert_allclose(found, expected, rtol=0, atol=1e-10)
+
+
+@pytest.mark.parametrize("case", [*CASES, "AdamW"])
+def test_an_unchanged_script_has_the_rules_of_its_own_optimizers(case):
+    model = make_problem()[0]
+    names = CASES.get(case, (case, case))
+    optimizers = (
+        make_optimizers(model, case) if case in CASES else [torch.optim.AdamW(model.parameters())]
+    )
+    parameters = LoopParameters(model)
+    parameters.note_optimizer(_make_stand_in(model, optimizers))
+    assert parameters.fed_back == [name != "AdamW" for name in names] * 2
