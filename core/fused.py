@@ -158,8 +158,8 @@ def _run_fused(
     call = _Call(_find_device(outputs[0]), arguments, outputs)
     key = stage, call.device, *call.signature
     is_preparing = getattr(_thread, "is_preparing", False)
-    if key not in _graphs and not (is_preparing or is_fusing_forced()):
-        _unfused_calls[key] += call.entries >= LOADING_ENTRIES
+    if key not in _graphs and not is_preparing:
+        _unfused_calls[key] += call.entries >= LOADING_ENTRIES or is_fusing_forced()
         if _unfused_calls[key] < LOADING_CALLS:
             return False
     with torch._C.DisableTorchFunction(), torch.no_grad():

@@ -31,6 +31,7 @@ NODES, ROUNDS = 3, 23
 def force_fusing(monkeypatch):
     monkeypatch.setenv(fused.FUSED_VARIABLE, "1")
     monkeypatch.setattr(fused, "_failed_devices", set())
+    monkeypatch.setattr(fused, "LOADING_CALLS", 1)
     with reference_path(False):
         yield
 
