@@ -13,7 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.compression import COMPRESSORS
-from offbeat.algorithms.compression.arrays import add_values
+from offbeat.core.fused import preparing
 from offbeat.core.randomness import rng
 from offbeat.core.system import retain_memory_of_threads
 from offbeat.core.tensors import get_namespace
@@ -57,31 +57,36 @@ def measure_gpu_rates(device: str) -> dict[str, float]:
     """Return the rates of a rank that has this device to itself."""
     import torch
 
-    from offbeat.algorithms.compression.entry_scales import UPDATE_PERIOD
-
-    on_host = torch.from_numpy(rng(0, "rates").standard_normal(ENTRIES, np.float32))
-    x = on_host.to(device)
-    large = x.repeat(GPU_PASS_VECTORS)
-    compressor = COMPRESSORS.parse("topk(0.01)")
-    jobs: dict[str, tuple[Job, int]] = {  # and for how many vectors each works
-        "gpu_copy": (lambda: on_host.to(device).cpu(), 2),
-        "gpu_pass": (lambda: large * 0.5, GPU_PASS_VECTORS),
-        "gpu_quantise": (_make_all_reduce("int4", x), 1),
-        "gpu_rotate": (_make_rotated_rounds(x), UPDATE_PERIOD),
-        "gpu_sparsify": (lambda: compressor.compress(x[None], rng(0, "rates", 1)).encode(), 1),
-        "gpu_integers": (make_pair_exchange("int4", x), 1),
-        "gpu_one_bit": (make_pair_exchange("rotated1", x), 1),
-    }
+    x = torch.from_numpy(rng(0, "rates").standard_normal(ENTRIES, np.float32)).to(device)
     rates = {}
-    for name, (job, vectors) in jobs.items():
+    for name, (job, vectors) in make_gpu_jobs(x).items():
+        with preparing():
+            job()
         times_s = []
         for _ in range(1 + REPEATS):  # the first loads kernels and allocates
             start_s = time.perf_counter()
             job()
             x[0].item()  # waits for the device
             times_s.append(time.perf_counter() - start_s)
-        rates[name] = vectors * on_host.nbytes / statistics.median(times_s[1:])
+        rates[name] = vectors * x.nbytes / statistics.median(times_s[1:])
     return rates
+
+
+def make_gpu_jobs(x: "torch.Tensor") -> dict[str, tuple[Job, int]]:
+    """Return the job of each of a GPU's rates, and for how many vectors like ``x`` it works."""
+    from offbeat.algorithms.compression.entry_scales import UPDATE_PERIOD
+
+    on_host, large = x.cpu(), x.repeat(GPU_PASS_VECTORS)
+    compressor = COMPRESSORS.parse("topk(0.01)")
+    return {
+        "gpu_copy": (lambda: on_host.to(x.device).cpu(), 2),
+        "gpu_pass": (lambda: large * 0.5, GPU_PASS_VECTORS),
+        "gpu_quantise": (_make_scaled_rounds("int4", x, is_adaptive=True), UPDATE_PERIOD),
+        "gpu_rotate": (_make_scaled_rounds("rotated2", x, is_adaptive=True), UPDATE_PERIOD),
+        "gpu_sparsify": (lambda: compressor.compress(x[None], rng(0, "rates", 1)).encode(), 1),
+        "gpu_integers": (_make_pair_exchange("int4", x), 1),
+        "gpu_one_bit": (_make_pair_exchange("rotated1", x), 1),
+    }
 
 
 def measure_nccl(ranks: int) -> float | None:
@@ -108,11 +113,12 @@ def measure_nccl(ranks: int) -> float | None:
     return 2 * (1 - 1 / count) * tensors[0].nbytes / statistics.median(times_s[1:])
 
 
-def _make_all_reduce(compressor: str, x: Any) -> Job:
+def _make_all_reduce(compressor: str, x: Any, is_adaptive: bool = False) -> Job:
     """Return a job with one rank's arithmetic in an all-reduce of an array or a tensor."""
     from offbeat.algorithms.compression.partition import Partition, PartReducer
 
-    partition = Partition(COMPRESSORS.parse(compressor), [len(x)], np.dtype(np.float32), PARTS)
+    layout = COMPRESSORS.parse(compressor), [len(x)], np.dtype(np.float32), PARTS
+    partition = Partition(*layout, scales_entries=is_adaptive, may_be_clipped=is_adaptive)
     reducer = PartReducer(partition, 0)
 
     def reduce() -> None:
@@ -122,26 +128,24 @@ def _make_all_reduce(compressor: str, x: Any) -> Job:
     return reduce
 
 
-def _make_rotated_rounds(x: Any) -> Job:
-    """Return a job of ``UPDATE_PERIOD`` rounds of two bits, after the slower first ones."""
+def _make_scaled_rounds(compressor: str, x: Any, is_adaptive: bool = False) -> Job:
+    """Return a job of ``UPDATE_PERIOD`` all-reduces, after the slower first ones."""
     from offbeat.algorithms.compression.entry_scales import EAGER_ROUNDS, UPDATE_PERIOD
 
-    reduce = _make_all_reduce("rotated2", x)
+    reduce = _make_all_reduce(compressor, x, is_adaptive)
     for _ in range(EAGER_ROUNDS):
         reduce()
     return lambda: [reduce() for _ in range(UPDATE_PERIOD)]
 
 
-def make_pair_exchange(compressor: str, x: "torch.Tensor") -> Job:
+def _make_pair_exchange(compressor: str, x: "torch.Tensor") -> Job:
     """Return a job with the work on a vector that a node exchanges with one partner."""
     encoder, reference = COMPRESSORS.parse(compressor), x.new_zeros(x.shape)
+    theirs = encoder._compress_to_blocks(x, None, rng(0, "rates", 3))
 
     def exchange() -> None:
-        message = encoder._compress_difference(x, reference, rng(0, "rates", 2))
-        theirs, own = message.dense(x.device), message.dense(x.device)
-        add_values(reference, own, 0.5)
-        add_values(reference, theirs, 0.5)
-        theirs -= own
+        own = encoder._compress_to_blocks(x, reference, rng(0, "rates", 2))
+        theirs.subtract(own, reference, is_first=True)
 
     return exchange
 
@@ -175,7 +179,7 @@ def _quantise_vector(x: NDArray) -> Iterator[Job]:
 def _rotate_vector(x: NDArray) -> Iterator[Job]:
     from offbeat.algorithms.compression.entry_scales import UPDATE_PERIOD
 
-    yield _make_rotated_rounds(x[: len(x) // UPDATE_PERIOD])
+    yield _make_scaled_rounds("rotated2", x[: len(x) // UPDATE_PERIOD])
 
 
 @contextmanager

@@ -3,6 +3,7 @@
 import json
 import math
 import time
+from collections.abc import Mapping
 from functools import lru_cache
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -53,8 +54,8 @@ class CellJob(NamedTuple):
         folder: Its run folder, or None to keep none.
         metric: The metric that the study is judged by. Its curve is kept even if that costs
             further computation.
-        has_earlier_rates: Whether the study has runs of a release that charged all quantising on a
-            GPU at ``gpu_quantise``. A script's new runs must be comparable with them.
+        earlier_rates: The default rates of the study's oldest runs, where they have changed since.
+            A script's new runs must be comparable with those.
         is_private: Whether a script runs in a private view of the project.
     """
 
@@ -62,7 +63,7 @@ class CellJob(NamedTuple):
     table: Table
     folder: str | None
     metric: str = "loss"
-    has_earlier_rates: bool = False
+    earlier_rates: Mapping[str, float] | None = None
     is_private: bool = False
 
 

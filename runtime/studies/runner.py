@@ -43,9 +43,9 @@ from offbeat.runtime.studies.stored import (
     write_study_table,
 )
 from offbeat.runtime.studies.study import Cell, Study
+from offbeat.workers.fleet.rates import find_earlier_rates
 
 NAMED_GPU = re.compile(r"\bcuda\b")  # in the settings of a task
-EARLIER_RATES = re.compile(r"0\.\d\.")  # the versions before 0.10.0
 
 Progress = Callable[[int, int, int], None]  # receives the cells done, to do in all, and failed
 
@@ -105,8 +105,8 @@ def run_study(
         logged: set[str] = set()
         while missing and monotonic() < deadline_s:
             work = [_make_job(study, cell, folder, folders) for cell in missing]
-            if any(EARLIER_RATES.match(line.get("version", "")) for line in done.values()):
-                work = [job._replace(has_earlier_rates=True) for job in work]
+            earlier = find_earlier_rates(line.get("version", "") for line in done.values())
+            work = [job._replace(earlier_rates=earlier) for job in work]
             failed = sum("error" in done.get(key, {}) for key in study.planned)
             progress(0, len(work), failed)
             with closing(_run_jobs(study, work, engine, jobs, logged)) as lines:

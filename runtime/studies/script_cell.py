@@ -48,7 +48,8 @@ from offbeat.runtime.studies.script_inputs import (
     find_shared_checkpoint,
     list_loaded_checkpoints,
 )
-from offbeat.workers.fleet.fleet import Fleet
+from offbeat.workers.fleet.fleet import BEFORE_OPTION, outside
+from offbeat.workers.fleet.rates import Rates
 
 OUTPUT = "output.log"  # in a cell's run folder
 SCRIPT_LOG = "script-log.jsonl"  # likewise
@@ -74,10 +75,15 @@ def write_fleet_text(job: CellJob) -> str:
     """Return the cell's fleet, with the rates that the study's stored runs were charged."""
     text: str = job.table["fleet"]
     rates = parse_fleet(text).rates
-    # Those releases read rates only from a file.
-    if not job.has_earlier_rates or rates is None or "rates" in Fleet.parse_options(text):
+    if not job.earlier_rates or rates is None:
         return text
-    return f"{text} rates={{gpu_quantise={rates.gpu_quantise!r}}}"
+    defaults = vars(Rates())
+    charged = (
+        f"{name}={job.earlier_rates.get(name, rate) if rate == defaults[name] else rate!r}"
+        for name, rate in vars(rates).items()
+    )
+    others = (part for part in outside(BEFORE_OPTION, text) if not part.startswith("rates="))
+    return f"{' '.join(others)} rates={{{', '.join(charged)}}}"
 
 
 class Launch:

@@ -41,6 +41,7 @@ if TYPE_CHECKING:
 
 
 QUOTED = re.compile(r"""'[^']*'|"[^"]*\"""")
+BEFORE_OPTION = r"(?<!\s)\s++(?=[a-z_]+=)"  # in a fleet's short text
 TRACE_PREFIX = "trace:"  # prefix of a fleet that is read from a trace
 MAX_MACHINES = 1024  # their latencies are a matrix
 WORKER_BYTES = 48  # a lower bound of the memory for a worker's speed and counters
@@ -294,7 +295,7 @@ class Fleet:
     @staticmethod
     def parse_options(text: str) -> dict[str, Any]:
         """Return the arguments in a fleet's short text, without reading the files they name."""
-        first, *rest = outside(r"(?<!\s)\s++(?=[a-z_]+=)", text)
+        first, *rest = outside(BEFORE_OPTION, text)
         options = _parse_start(first, text)
         for pair in rest:
             key, _, value = pair.partition("=")

@@ -1,6 +1,7 @@
 """How fast a rank copies, quantises and sends a model. It is the one table of such rates."""
 
-from collections.abc import Mapping
+import re
+from collections.abc import Iterable, Mapping
 from typing import Annotated
 
 from pydantic import BeforeValidator
@@ -26,8 +27,8 @@ class Rates:
         host_sparsify: Encoding a vector with top-k or any other compressor.
         gpu_copy: Copying between a GPU and pageable memory of the host. Assumed.
         gpu_pass: As ``host_pass``, on a GPU. Assumed.
-        gpu_quantise: As ``host_quantise``, on a GPU: the counted memory traffic of int4 for Adam,
-            at the default of ``gpu_pass``.
+        gpu_quantise: As ``host_quantise``, on a GPU: the counted memory traffic of fused int4 for
+            Adam, at the default of ``gpu_pass``. Assumed.
         gpu_rotate: As ``host_rotate``, on a GPU, also from the counted traffic.
         gpu_sparsify: As ``host_sparsify``, on a GPU. Assumed.
         gpu_integers: A pair's exchange of int4 or int8 messages on a GPU: it encodes one, and
@@ -43,11 +44,11 @@ class Rates:
     host_sparsify: Rate = 1e9
     gpu_copy: Rate = 2.5e9
     gpu_pass: Rate = 7e11
-    gpu_quantise: Rate = 8e9
-    gpu_rotate: Rate = 6.5e9
+    gpu_quantise: Rate = 1.05e11
+    gpu_rotate: Rate = 6e10
     gpu_sparsify: Rate = 1e10
-    gpu_integers: Rate = 1.45e10
-    gpu_one_bit: Rate = 1.05e10
+    gpu_integers: Rate = 1.2e11
+    gpu_one_bit: Rate = 6e10
 
 
 # A table that has only the rate on the right also sets that on the left.
@@ -55,6 +56,24 @@ FOLLOWERS = {
     "host_rotate": "host_quantise",
     **dict.fromkeys(["gpu_rotate", "gpu_integers", "gpu_one_bit"], "gpu_quantise"),
 }
+
+# The defaults that differed before a release, the oldest first.
+EARLIER_RATES = {
+    (0, 10): dict.fromkeys(["gpu_quantise", "gpu_rotate", "gpu_integers", "gpu_one_bit"], 8e9),
+    (0, 12): {
+        "gpu_quantise": 8e9,
+        "gpu_rotate": 6.5e9,
+        "gpu_integers": 1.45e10,
+        "gpu_one_bit": 1.05e10,
+    },
+}
+
+
+def find_earlier_rates(versions: Iterable[str]) -> dict[str, float]:
+    """Return the defaults in which the oldest of these ``versions`` of offbeat differs."""
+    releases = [tuple(map(int, re.findall(r"\d+", one)[:2])) for one in versions if one]
+    earlier = (rates for end, rates in EARLIER_RATES.items() if any(one < end for one in releases))
+    return next(earlier, {})
 
 
 def _convert_table(given: object) -> object:

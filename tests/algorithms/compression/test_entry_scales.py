@@ -5,15 +5,12 @@ import pytest
 import torch
 from devices import DEVICES, count_transfers, simulate_named_device  # noqa: F401
 from quantised_reference import run_round
-from torch.utils._python_dispatch import TorchDispatchMode
-from transfers import list_tensors
 
 from offbeat.algorithms.compression import COMPRESSORS
 from offbeat.algorithms.compression.entry_scales import EAGER_ROUNDS, UPDATE_PERIOD
 from offbeat.algorithms.compression.partition import HOST_PIECE, Partition, PartReducer
 from offbeat.core.errors import PeerError, StorageError
 from offbeat.core.tensors import to_numpy
-from offbeat.workers.fleet.rates import Rates
 
 EACH_COMPRESSOR = pytest.mark.parametrize("compressor", ["int8", "int4"])
 SIZES = [130, 0, 256, 7, 384, 1]
@@ -244,31 +241,3 @@ def test_invalid_scales_are_refused_and_change_nothing():
     assert reducer.dump_scales() == data
     with pytest.raises(PeerError, match="without scales"):
         make_reducer("int4", [1280], 1, 0, scales_entries=False).load_scales(data)
-
-
-class MemoryTraffic(TorchDispatchMode):
-    """Adds up the bytes that kernels read and write."""
-
-    nbytes = 0
-
-    def __torch_dispatch__(self, function, types, args=(), kwargs=None):
-        result = function(*args, **kwargs or {})
-        if not function.is_view and "empty" not in function.__name__:
-            read = args[1:] if function.__name__.startswith(("copy_", "fill_")) else args
-            self.nbytes += sum(one.nbytes for one in list_tensors([read, result]))
-        return result
-
-
-@pytest.mark.wide
-@pytest.mark.parametrize(("name", "rate"), [("int4", "gpu_quantise"), ("rotated2", "gpu_rotate")])
-def test_the_assumed_rate_of_a_gpu_follows_from_the_memory_traffic(name, rate):
-    ranks, values = 8, torch.empty(2**22, device="meta")
-    form = COMPRESSORS.parse(name), [len(values)], np.dtype("f4"), ranks
-    reducer = PartReducer(Partition(*form, scales_entries=True, may_be_clipped=True), 0)
-    for rounds in EAGER_ROUNDS + 1, UPDATE_PERIOD:
-        with MemoryTraffic() as traffic:
-            for _ in range(rounds):
-                part = reducer.average_part(reducer.encode(values))
-                reducer.decode(part.tile(ranks), values)
-    seconds = traffic.nbytes / UPDATE_PERIOD / Rates().gpu_pass
-    assert getattr(Rates(), rate) == pytest.approx(values.nbytes / seconds, rel=0.1)

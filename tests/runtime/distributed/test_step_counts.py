@@ -1,16 +1,22 @@
 """What a step adds on a GPU. A small model with small pieces has the counts of GPT-2."""
 
+from collections import Counter
+
 import pytest
 import torch
+from fused_costs import count_fused_stages
 from step_counts import UNCORRECTED_NESTEROV, OperationCounter, count_step
+from torch.utils._python_dispatch import _disable_current_modes
 
+import offbeat
 from offbeat.algorithms.base import ALGORITHMS
-from offbeat.runtime.calibration.rates import make_pair_exchange
+from offbeat.core.fused import FUSED_VARIABLE
+from offbeat.runtime.calibration.rates import make_gpu_jobs
 from offbeat.runtime.experiment.loop_memory import estimate_loop_memory
 from offbeat.runtime.studies.cell import CellJob
 from offbeat.runtime.studies.script_cell import write_fleet_text
 from offbeat.workers.fleet.fleet import Fleet
-from offbeat.workers.fleet.rates import Rates
+from offbeat.workers.fleet.rates import Rates, find_earlier_rates
 
 SHRINK = 64
 KEYS = "operations", "waits", "transfers", "small_uploads", "device_bytes", "memory"
@@ -66,24 +72,39 @@ def test_ddp_copies_each_gradient_to_its_bucket_and_back(pool):
     assert (counts["operations"], counts["device_bytes"], counts["memory"]) == (2 * 148, 4, 1)
 
 
+@pytest.mark.wide
+@pytest.mark.parametrize("rate", ["gpu_quantise", "gpu_rotate", "gpu_integers", "gpu_one_bit"])
+def test_an_assumed_rate_follows_from_the_memory_traffic_of_the_fused_path(rate, monkeypatch):
+    monkeypatch.setenv(FUSED_VARIABLE, "1")
+    x, counts = torch.randn(2**18), Counter()
+    with count_fused_stages(lambda **amounts: counts.update(amounts), _disable_current_modes):
+        job, vectors = make_gpu_jobs(x)[rate]
+        counts.clear()
+        with OperationCounter() as unfused:
+            job()
+    seconds = (counts["device_bytes"] + unfused.nbytes) / Rates().gpu_pass
+    assert getattr(Rates(), rate) == pytest.approx(vectors * x.nbytes / seconds, rel=0.1)
+
+
 @pytest.mark.parametrize(
-    ("compressor", "rate"), [("int4", "gpu_integers"), ("rotated1", "gpu_one_bit")]
+    ("release", "given", "rates"),
+    [
+        ("0.9.0", "", (8e9, 8e9, 8e9)),
+        ("0.11.0", "", (8e9, 14.5e9, 10.5e9)),
+        ("0.11.0", " rates={} device=cuda", (8e9, 14.5e9, 10.5e9)),
+        ("0.11.0", " rates={gpu_one_bit=1GB/s} device=cuda", (8e9, 14.5e9, 1e9)),
+        ("0.10.0", " rates={gpu_quantise=3e9}", (3e9, 3e9, 3e9)),
+        ("0.12.0", "", (Rates().gpu_quantise, Rates().gpu_integers, Rates().gpu_one_bit)),
+    ],
 )
-def test_the_assumed_rate_of_messages_follows_from_their_memory_traffic(compressor, rate):
-    x = torch.randn(2**20)
-    exchange = make_pair_exchange(compressor, x)
-    with OperationCounter() as counter:
-        exchange()
-    seconds = counter.nbytes / Rates().gpu_pass
-    assert getattr(Rates(), rate) == pytest.approx(x.nbytes / seconds, rel=0.05)
-
-
-@pytest.mark.parametrize(("is_earlier", "rates"), [(True, (8e9, 8e9)), (False, (14.5e9, 10.5e9))])
-def test_a_stored_study_keeps_its_rates(is_earlier, rates, tmp_path):
+def test_a_stored_study_keeps_its_rates(release, given, rates, tmp_path, caplog):
     (file := tmp_path / "fleet.toml").write_text("[fleet]\nworkers = 2\nrates = {gloo = 2e9}\n")
-    job = CellJob("a", {"fleet": str(file)}, None, has_earlier_rates=is_earlier)
-    charged = Fleet.parse(write_fleet_text(job)).rates
-    assert (charged.gloo, charged.gpu_integers, charged.gpu_one_bit) == (2e9, *rates)
+    earlier = find_earlier_rates([offbeat.__version__, release])
+    job = CellJob("a", {"fleet": f"{file}{given}"}, None, earlier_rates=earlier)
+    fleet = Fleet.parse(write_fleet_text(job))
+    assert (fleet.rates.gpu_quantise, fleet.rates.gpu_integers, fleet.rates.gpu_one_bit) == rates
+    assert (fleet.rates.gloo, fleet.device) == (2e9, "cuda" if "cuda" in given else None)
+    assert not caplog.records
 
 
 def test_messages_take_a_given_rate_of_quantising():
