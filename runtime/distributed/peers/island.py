@@ -146,8 +146,9 @@ class MachineProcesses:
         if whole is None:
             vector = torch.empty(size, dtype=parameters.dtype, device=device)
         elif is_tensor(whole) and whole.is_cuda and is_from_thread:
-            vector = whole.clone()  # the memory of the thread's stream must not outlive this call
-            wait_for_stream(whole.device)
+            vector = whole.clone()
+            # The thread's stream must not reuse that memory before the copy has ended.
+            whole.record_stream(torch.cuda.current_stream(whole.device))
         else:
             vector = _convert_to_tensor(whole).to(device)
         if self._transport is not None and device.type != "cpu":
@@ -182,8 +183,8 @@ class MachineProcesses:
         ranks = p.device_mesh.mesh.flatten().tolist() if is_sharded(p) else []
         return len(ranks) == self.size and ranks[0] == 0
 
-    def _sum_per_tensor(self, numbers: Sequence[Tensor]) -> NDArray:
-        own = torch.stack(list(numbers)).cpu().double().numpy()
+    def _sum_per_tensor(self, numbers: Tensor) -> NDArray:
+        own = numbers.cpu().double().numpy()
         return (
             self._sum_over_processes(own) / np.maximum(self._copies, 1) if self.is_sharded else own
         )
@@ -192,14 +193,23 @@ class MachineProcesses:
         """Return the norm of a whole vector. If it is sharded, there is one piece per tensor."""
         dtype = self._parameters.dtype
         squares = [torch.linalg.vector_norm(piece, dtype=dtype) ** 2 for piece in pieces]
-        return math.sqrt(self._sum_per_tensor(squares).sum())
+        return math.sqrt(self._sum_per_tensor(torch.stack(squares)).sum())
 
-    def take_fingerprint(self, pieces: Sequence[Tensor], version: int) -> Fingerprint:
-        """Return the whole model's fingerprint, from ``pieces`` as for ``measure_norm``."""
+    def sum_pieces(self, pieces: Sequence[Tensor]) -> Tensor:
+        """Return the sum of each of this process's ``pieces``, on their device."""
+        return torch.stack([piece.sum(dtype=self._parameters.dtype) for piece in pieces])
+
+    def take_fingerprint(
+        self, pieces: Sequence[Tensor], version: int, own_sums: Tensor | None = None
+    ) -> Fingerprint:
+        """Return the whole model's fingerprint, from ``pieces`` as for ``measure_norm``.
+
+        Pass the result of ``sum_pieces`` as ``own_sums``, if it is known.
+        """
         if self._fingerprints % NORM_STEPS == 0 or not 0 < self.norm < math.inf:
             self.norm = self.measure_norm(pieces)
         self._fingerprints += 1
-        own_sums = [piece.sum(dtype=self._parameters.dtype) for piece in pieces]
+        own_sums = self.sum_pieces(pieces) if own_sums is None else own_sums
         sums = self._sum_per_tensor(own_sums).tolist()
         is_half = any(piece.itemsize == 2 for piece in pieces)
         return make_fingerprint(sums, self.norm, version, is_half)

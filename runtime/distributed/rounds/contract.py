@@ -209,6 +209,12 @@ class Rounds(Protocol):
         Any thread may call this.
         """
 
+    def queue_check(self, model: Sequence[Tensor], values: Array) -> None:
+        """Let a GPU begin the check of the next ``UpdateSource``, so that one wait covers it."""
+
+    def has_finite_values(self, values: Array) -> bool:
+        """Return whether the ``values`` are finite. They are those of ``queue_check``, if any."""
+
     def hand_over(self, handover: Handover, source: UpdateSource | None = None) -> int:
         """Give the round thread an update.
 

@@ -279,6 +279,8 @@ class AsGradStepper(LateGradientStepper[ServerDetail]):
             self._early.wait()
         values = self._processes.join_vector(self._copy.complete_vector().to(self._device))
         was_edited = self._start_restoring()  # so that the wait for the frame covers it
+        model = list(map(get_local, self._trainable))
+        rounds.queue_check(model, values)
         earlier_frames = self._frames.sent
         data = self._frames.encode(values, self._early)
         self._copy.end_batch(has_same_weight=True)
@@ -299,7 +301,7 @@ class AsGradStepper(LateGradientStepper[ServerDetail]):
             report = report._replace(seconds=seconds, trace=self._server.trace)
             self._warn_of_unassigned_batch(job)
         empty = JobPayload(values=None, report=report, speed=speed)
-        source = UpdateSource(values, list(map(get_local, self._trainable)), replacement=empty)
+        source = UpdateSource(values, model, replacement=empty)
         payload = empty._replace(values=data, info=info)
         needed = rounds.hand_over(Handover(payload), source)
         del values, data, source, payload

@@ -10,7 +10,7 @@ many backward passes outside ``no_sync`` as the last step had.
 """
 
 from collections import Counter
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 
 import numpy as np
 import torch
@@ -18,12 +18,14 @@ from torch import Tensor
 
 from offbeat.algorithms.compression.contract import Compressor
 from offbeat.core.parameter_vector import get_dense
-from offbeat.core.tensors import PIECE
+from offbeat.core.tensors import PIECE, Download
 from offbeat.runtime.allreduce.buckets import Layout
 from offbeat.runtime.distributed.model.parameters import LoopParameters
 
 MAX_PAUSE_STEPS = 1024  # the longest pause of the forecasts, after many wrong forecasts
 FORGIVING_STEPS = 32  # after this many right forecasts, the count of mistakes is halved
+
+OnCopy = Callable[[Tensor], None]
 
 
 class GradientCopy:
@@ -97,27 +99,36 @@ class GradientCopy:
     # -- The step --------------------------------------------------------------------------------
 
     @torch.no_grad()
-    def read_gradients(self, indices: set[int], has_overflow: bool) -> None:
+    def read_gradients(
+        self, indices: set[int], has_overflow: bool, on_copy: OnCopy = lambda vector: None
+    ) -> None:
         """Copy the given parameters' gradients now, since the script may reset them afterwards.
 
-        With ``has_overflow``, their copies are zero.
+        With ``has_overflow``, their copies are zero. ``on_copy`` gets the vector before the host
+        waits for the device, and again if the vector changes afterwards.
         """
         self.has_steps = True
         is_whole_model = len(indices) == len(self._trainable)
         if self.vector is None and is_whole_model and not has_overflow:
             self.vector, self._confirmed = self._parameters.read_gradient(), indices
+            on_copy(self.vector)
             return
         if self.vector is None:
             self._use_vector(self._parameters.allocate())
-        self._confirm(indices, are_usable=not has_overflow)
+        self._confirm(indices, not has_overflow, on_copy)
 
-    def _confirm(self, indices: set[int], are_usable: bool) -> None:
+    def _confirm(
+        self, indices: set[int], are_usable: bool, on_copy: OnCopy = lambda vector: None
+    ) -> None:
         """Make the given parameters' copies final: their gradients, or zero if not usable."""
         assert self.vector is not None
-        if self._differs(indices & self._forecast, are_usable):
-            self._withdraw()
         self._pieces = self._pieces or self._parameters.split(self.vector)
         self._copy_gradients(indices - self._forecast, are_usable)
+        on_copy(self.vector)
+        if self._differs(forecast := indices & self._forecast, are_usable):
+            self._withdraw()
+            self._copy_gradients(forecast, are_usable)
+            on_copy(self.vector)
         self._forecast -= indices
         self._confirmed = self._confirmed | indices
 
@@ -131,7 +142,7 @@ class GradientCopy:
                 found.append(piece.any())
             else:
                 found.append(_find_difference(piece, get_dense(gradient).to(piece.dtype)))
-        return bool(torch.stack(found).any())  # the host waits once
+        return bool(Download([torch.stack(found).any()]).wait()[0])  # the host waits once
 
     def _withdraw(self) -> None:
         """Continue in a copy of the vector, since the round thread may be reading the forecast."""

@@ -7,6 +7,7 @@ DistributedDataParallel.
 
 import math
 from enum import Enum, auto
+from functools import partial
 from typing import Any
 
 import torch
@@ -15,7 +16,6 @@ from torch import Tensor
 
 from offbeat.core.errors import ConfigError
 from offbeat.core.parameter_vector import get_local
-from offbeat.core.tensors import is_finite
 from offbeat.runtime.distributed.rounds.contract import RoundMethod, Rounds, UpdateSource
 from offbeat.runtime.distributed.rounds.gradient_updates import GradientDetail
 from offbeat.runtime.distributed.rounds.lock_step_updates import LockStepPayload, LockStepUpdates
@@ -173,12 +173,15 @@ class RoundAverager(RoundMethod[GradientDetail]):
         """Return the ``settings`` of one replica, the same on all; None if no mean has come."""
         parameters, rounds, divider = self._parameters, self.rounds, self._divider
         trainable = parameters.parameters()
-        self._copy.read_gradients(set(range(len(trainable))), has_overflow=False)
+        model = list(map(get_local, trainable))
+        on_copy = partial(rounds.queue_check, model)
+        self._copy.read_gradients(set(range(len(trainable))), has_overflow=False, on_copy=on_copy)
         local, weight = self._copy.complete_vector(), self._weigh_gradient()
         self._early.end_batch(weight)
         layouts = describe_layouts(trainable)
         has_overflow = (
-            self._has_scaler and rounds.processes.find_maxima(not is_finite(local))[0] > 0
+            self._has_scaler
+            and rounds.processes.find_maxima(not rounds.has_finite_values(local))[0] > 0
         )
         if has_overflow:
             layouts = dict.fromkeys(range(len(trainable)), OVERFLOW)
@@ -195,7 +198,7 @@ class RoundAverager(RoundMethod[GradientDetail]):
         )
         no_gradients = replace(info, layouts=dict.fromkeys(range(len(trainable)), MISSING))
         empty = payload._replace(values=None, weight=0.0, info=no_gradients)
-        source = UpdateSource(values, list(map(get_local, trainable)), replacement=empty)
+        source = UpdateSource(values, model, replacement=empty)
         self._batch = BatchState.WAITING
         rounds.hand_over(Handover(payload), source)
         del local, values, payload, source

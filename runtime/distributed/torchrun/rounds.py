@@ -11,11 +11,12 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
+from torch import Tensor
 
 from offbeat.core.array_types import Array
 from offbeat.core.errors import ComputeError, ConfigError, Diverged
 from offbeat.core.system import call_at_exit_of_child, retain_memory_of_threads
-from offbeat.core.tensors import dtype_of, is_tensor
+from offbeat.core.tensors import dtype_of, is_finite, is_tensor
 from offbeat.runtime.distributed.checks.digests import DigestCheck
 from offbeat.runtime.distributed.comm import groups
 from offbeat.runtime.distributed.comm.connection import GroupConnection
@@ -183,6 +184,12 @@ class StoreRounds:
         with self.mailbox.changed:
             self.mailbox.early = early
             self.mailbox.changed.notify_all()
+
+    def queue_check(self, model: Sequence[Tensor], values: Array) -> None:
+        """Do nothing, since no update is rejected."""
+
+    def has_finite_values(self, values: Array) -> bool:
+        return is_finite(values)
 
     def hand_over(self, handover: Handover, source: UpdateSource | None = None) -> int:
         mailbox, script = self.mailbox, self.script

@@ -4,10 +4,12 @@ import math
 from collections.abc import Callable, Sequence
 
 import numpy as np
+from torch import Tensor
 
 from offbeat.core import clock
+from offbeat.core.array_types import Array
 from offbeat.core.errors import ConfigError
-from offbeat.core.tensors import is_finite
+from offbeat.core.tensors import Download, is_finite, is_tensor
 from offbeat.runtime.distributed.peers.script.meetings import PeerMeetings
 from offbeat.runtime.distributed.peers.script.session import PeerSession
 from offbeat.runtime.distributed.peers.thread.ledger import Distance
@@ -40,6 +42,7 @@ class PeerRounds:
         self.replicas, self.index = len(session.launch.names), session.launch.index
         self.free_s = clock.read_s()
         self._bad_updates = 0  # in a row
+        self._queued_sums: Download | None = None  # of the model's tensors, and of the values
 
     @property
     def version(self) -> int:
@@ -69,8 +72,17 @@ class PeerRounds:
                 self.mailbox.early = early if session.script.pending is None else None
             session.exchange.wake()
 
+    def queue_check(self, model: Sequence[Tensor], values: Array) -> None:
+        if is_tensor(values) and values.is_cuda and not self.processes.is_sharded:
+            self._queued_sums = Download([self.processes.sum_pieces(model), values.sum()])
+
+    def has_finite_values(self, values: Array) -> bool:
+        sums = self._queued_sums
+        return (sums is not None and math.isfinite(sums.wait()[1])) or is_finite(values)
+
     def hand_over(self, handover: Handover, source: UpdateSource | None = None) -> int:
         label = HandoverLabel() if source is None else self._check_update(source)
+        self._queued_sums = None
         if source is not None and label.fault:
             handover = Handover(source.replacement if label.damage is Damage.GRADIENT else None)
         return self._session.add_handover(handover, label, source is not None and source.is_partial)
@@ -103,17 +115,18 @@ class PeerRounds:
         if not self._session.has_started:
             raise ConfigError(BACKWARD_BEFORE_LOOP)
         island, values, distance = self.processes, source.values, None
-        fingerprint = island.take_fingerprint(source.model, self.version)
+        sums = None if self._queued_sums is None else self._queued_sums.wait_for_tensors()[0]
+        fingerprint = island.take_fingerprint(source.model, self.version, sums)
         if source.local_steps:
             norm = island.measure_norm(island.split(np.asarray(values))) / source.weight
             distance = Distance(norm, source.local_steps, norm > LONG_SHARE * island.norm)
-            has_finite_values = math.isfinite(norm)
+            is_usable = math.isfinite(norm)
         else:
-            has_finite_values = values is None or bool(island.rank) or is_finite(values)
-        self._bad_updates = 0 if has_finite_values else self._bad_updates + 1
+            is_usable = values is None or bool(island.rank) or self.has_finite_values(values)
+        self._bad_updates = 0 if is_usable else self._bad_updates + 1
         if self._bad_updates >= MAX_BAD_UPDATES or not math.isfinite(fingerprint.total):
             return HandoverLabel(fault=NOT_FINITE, damage=Damage.MODEL)
-        if not has_finite_values:
+        if not is_usable:
             damage = Damage.LOCAL_STEPS if source.local_steps else Damage.GRADIENT
             return HandoverLabel(fault=NOT_FINITE, damage=damage)
         return HandoverLabel(fingerprint, distance)
