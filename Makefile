@@ -68,7 +68,7 @@ rounding: $(VENV)/.installed  ## the tests that compare with stored numbers, wit
 GPU_VENV := build/gpu
 
 # The race also runs after a test has failed. With TESTS, only those tests run.
-gpu:  ## the device tests, the measured rates and a race against DDP on real GPUs, also of an unchanged script, with the torch of PYTHON; options: TESTS="-k ray", RACE=--quick
+gpu:  ## the device tests, the measured rates and steps, and a race against DDP on one or more real GPUs, also of an unchanged script, with the torch of PYTHON; options: TESTS="-k ray", RACE=--quick
 	@$(PYTHON) tests/support/require_gpu.py
 	$(PYTHON) -m venv $(GPU_VENV)
 	$(PYTHON) -c 'import sys; print(*filter(None, sys.path), sep="\n")' > \
@@ -78,6 +78,7 @@ gpu:  ## the device tests, the measured rates and a race against DDP on real GPU
 	@$(GPU_VENV)/bin/python tests/support/require_gpu.py
 	CUBLAS_WORKSPACE_CONFIG=:4096:8 $(GPU_VENV)/bin/python -m pytest -q -m gpu $(TESTS); status=$$?; \
 	    $(if $(TESTS),,$(GPU_VENV)/bin/python benchmarks/gpu_rates.py && \
+	    $(GPU_VENV)/bin/python benchmarks/gpu_steps.py && \
 	    $(GPU_VENV)/bin/python benchmarks/gpu_race.py $(RACE) &&) exit $$status
 
 # pip cannot choose the lowest versions, so uv does. Old releases warn about each other.

@@ -4,8 +4,11 @@
     python benchmarks/step_cost.py --cpu [--tokens 512]
 
 The first counts what would make a GPU slow, on the first of four ranks with AdamW and simulated
-GPUs. That needs up to 30 GB. ``--shrink`` divides the tensors and all pieces alike, which nearly
-keeps the counts. The second times a local step in which no round ends, and needs transformers.
+GPUs. Fused stages count as Inductor schedules them for a GPU, and ``--unfused`` counts the array
+code. That needs up to 30 GB. ``--shrink`` divides the tensors and all pieces alike, which nearly
+keeps the counts.
+
+The second times a local step in which no round ends, and needs transformers.
 """
 
 import argparse
@@ -30,27 +33,26 @@ import step_counts
 
 REPEATS = 5
 COLUMNS = {
-    "operations": "Operations",
+    "operations": "Kernel launches",
     "waits": "Waits",
     "transfers": "Transfers",
-    "small_uploads": "Uploads below 1 kB",
     "device_bytes": "Models read and written",
     "memory": "Further models",
 }
 
 
-def count_on_rank(rank, name, shrink):
+def count_on_rank(rank, name, shrink, is_fused):
     """The pool sends its function's module by value, which the counters cannot be."""
     logging.getLogger("offbeat").setLevel(logging.ERROR)
-    return step_counts.count_step(rank, name, shrink)
+    return step_counts.count_step(rank, name, shrink, is_fused)
 
 
-def count_methods(names, shrink):
+def count_methods(names, shrink, is_fused):
     ranks.LIMIT_S = 3600.0
     table = ResultsTable("Method", *COLUMNS.values())
     for name in names:
         with closing(ranks.RankPool(4)) as pool:
-            counts = pool.run(count_on_rank, name, shrink)[0]
+            counts = pool.run(count_on_rank, name, shrink, is_fused)[0]
         table.add_row(f"`{name}`", *(f"{round(counts[key], 1):,g}" for key in COLUMNS))
     return table
 
@@ -93,6 +95,7 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--shrink", type=int, choices=[1, 4, 16, 64], default=1)
     parser.add_argument("--only", default="", help="count the methods whose names contain this")
+    parser.add_argument("--unfused", action="store_true", help="count the array code instead")
     parser.add_argument("--save", **SAVE)
     parser.add_argument("--cpu", action="store_true", help="time a local step on the CPU instead")
     parser.add_argument("--tokens", type=int, default=512, help="of a batch; a multiple of 256")
@@ -100,7 +103,8 @@ def main():
     if args.cpu:
         time_local_steps(args.tokens)
         return
-    table = count_methods([name for name in step_counts.METHODS if args.only in name], args.shrink)
+    names = [name for name in step_counts.METHODS if args.only in name]
+    table = count_methods(names, args.shrink, is_fused=not args.unfused)
     if args.save:
         table.save()
 

@@ -3,6 +3,7 @@
 from collections import Counter
 
 import pytest
+import ranks
 import torch
 from fused_costs import count_fused_stages
 from step_counts import UNCORRECTED_NESTEROV, OperationCounter, count_step
@@ -22,8 +23,8 @@ SHRINK = 64
 KEYS = "operations", "waits", "transfers", "small_uploads", "device_bytes", "memory"
 
 
-def count_on_rank(rank, method):
-    return count_step(rank, method, SHRINK)
+def count_on_rank(rank, method, is_fused=True):
+    return count_step(rank, method, SHRINK, is_fused)
 
 
 def wide(*values):
@@ -31,21 +32,24 @@ def wide(*values):
 
 
 @pytest.mark.parametrize(
-    ("method", "limits"),
+    ("method", "is_fused", "limits"),
     [
-        ("motef-pairs", (1400, 7, 25, 8, 170, 6.7)),
-        wide("motef-auto", (1600, 7, 27, 4, 170, 9.9)),
-        wide("allreduce(compressor=int4)", (5000, 0, 0, 0, 100, 3.5)),
-        wide("allreduce(compressor=rotated2)", (1500, 0, 0, 0, 120, 3.5)),
-        wide("asgrad(compressor=int4)", (5400, 10, 13, 0, 200, 7.5)),  # its timing varies
-        wide("delayed-nesterov-auto(compressor=int4)", (470, 2.5, 2.5, 0, 10.5, 2.5)),
-        wide(UNCORRECTED_NESTEROV, (170, 2.5, 2.5, 0, 4.5, 0.5)),
-        wide("async-diloco", (160, 2.5, 3.5, 0, 4.5, 0.5)),
+        ("motef-pairs", False, (1450, 1, 5, 2, 182, 7.8)),
+        wide("allreduce(compressor=int4)", False, (5000, 0, 0, 0, 100, 3.5)),
+        wide("motef-pairs", True, (235, 1, 5, 2, 42, 7.8)),
+        wide("motef-auto", True, (145, 1, 3, 0, 44, 10.5)),
+        wide("allreduce(compressor=int4)", True, (440, 0, 0, 0, 12, 3.5)),
+        wide("allreduce(compressor=rotated2)", True, (300, 0, 0, 0, 17.5, 3.5)),
+        wide("asgrad(compressor=int4)", True, (160, 1, 13, 0, 40, 7.5)),  # its timing varies
+        wide("delayed-nesterov-auto(compressor=int4)", True, (170, 1, 3.5, 0, 10.5, 2.5)),
+        wide(UNCORRECTED_NESTEROV, True, (170, 1, 2.5, 0, 4.5, 0.5)),
+        wide("async-diloco", True, (160, 1, 3.5, 0, 4.5, 0.5)),
     ],
 )
-def test_the_counts_of_a_step_do_not_grow(method, limits, pool):
+def test_the_counts_of_a_step_do_not_grow(method, is_fused, limits, pool, monkeypatch):
+    monkeypatch.setattr(ranks, "LIMIT_S", 600.0)  # Inductor schedules every stage
     pool.restart()
-    counts = pool.run(count_on_rank, method)[0]
+    counts = pool.run(count_on_rank, method, is_fused)[0]
     pool.restart()
     assert counts["operations"] > limits[0] / 2
     excess = {
