@@ -1,8 +1,10 @@
 """The choice between a vectorised fast path and the reference implementation.
 
-Every fast path gives bitwise the same results as the plain loop that it replaces. Each has a
-function that returns why it does not apply to a run, or None, and passes that to
-``use_fast_path``. The choice is logged at DEBUG level to the logger ``offbeat.fast_paths``.
+Every fast path gives bitwise the same results as the plain loop that it replaces, except for the
+rotations of ``fused.py``. Each has a function that returns why it does not apply to a run, or None,
+and passes that to ``use_fast_path``.
+
+The choice is logged at DEBUG level to the logger ``offbeat.fast_paths``.
 
 Setting the environment variable ``OFFBEAT_REFERENCE_PATH=1`` disables all fast paths.
 """
