@@ -44,7 +44,6 @@ from offbeat.core.tensors import (
 if TYPE_CHECKING:
     import torch
 
-    from offbeat.algorithms.compression.block_messages import BlockCode, BlockMessage
 
 __all__ = [
     "Coded",
@@ -190,7 +189,7 @@ class Message(ABC):
         """Return the decompressed rows as an array, or on the device of ``x`` if it is a tensor."""
         return self._rows_on_device(x.device) if is_tensor(x) else self._rows()
 
-    def _as_blocks(self, like: Array) -> "BlockMessage | None":
+    def _as_blocks(self, like: Array) -> Any:
         """Return its only row as a ``BlockMessage`` beside ``like``, or None if it is none."""
         return None
 
@@ -523,14 +522,14 @@ class Compressor(ABC):
         """Compress ``x - h``, both ``[d]``. A subclass may do so without storing that vector."""
         return self.compress(x - h, rng)
 
-    def _find_block_code(self, d: int) -> "BlockCode | None":
-        """Return the code of its messages of ``d`` entries, if they can stay on a device."""
+    def _find_block_code(self, d: int) -> Any:
+        """Return the ``BlockCode`` of ``d`` entries, if such messages can stay on a device."""
         return None
 
     def _compress_to_blocks(
         self, x: Array, h: Array | None, rng: np.random.Generator | None
-    ) -> "BlockMessage":
-        """Compress ``x [d]`` or ``x - h`` by that code, without waiting for their device."""
+    ) -> Any:
+        """Return the ``BlockMessage`` of ``x [d]`` or ``x - h``, without waiting for a device."""
         raise NotImplementedError
 
     def _prepare(self, d: int, dtype: np.dtype) -> None:

@@ -144,6 +144,7 @@ class Rotation(NamedTuple):
 
     @property
     def is_constant(self) -> bool:
+        """Tells ``run_stage`` that its arrays have no blocks."""
         return True
 
 

@@ -107,6 +107,7 @@ class Tables(NamedTuple):
 
     @property
     def is_constant(self) -> bool:
+        """Tells ``run_stage`` that its arrays have no blocks."""
         return True
 
 
