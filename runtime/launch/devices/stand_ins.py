@@ -15,6 +15,7 @@ import torch
 
 from offbeat.runtime.launch.devices.callers import answer_script
 from offbeat.runtime.launch.devices.mapping import Device, DeviceMapping
+from offbeat.runtime.launch.devices.seeds import GPUSeed
 from offbeat.runtime.launch.devices.streams import Event, Stream, StreamContext
 
 MODULES = (
@@ -124,6 +125,7 @@ def _make_actions(mapping: DeviceMapping, current: CurrentDevice) -> dict[str, C
         """Return a state that nothing draws from: the CPU's generator makes all numbers."""
         return torch.zeros(RNG_STATE_BYTES, dtype=torch.uint8)
 
+    seed = GPUSeed()
     groups: dict[str, Callable[..., Any]] = {
         WITHOUT_EFFECT: _always(None),
         ALWAYS_ZERO: _always(0),
@@ -136,6 +138,7 @@ def _make_actions(mapping: DeviceMapping, current: CurrentDevice) -> dict[str, C
         "mem_get_info get_memory_info": read_memory,
         "get_rng_state": get_rng_state,
         "get_rng_state_all": lambda: [get_rng_state() for _ in range(mapping.ranks)],
-        "initial_seed": torch.initial_seed,
+        "manual_seed manual_seed_all": seed.set,
+        "initial_seed": seed.get,
     }
     return {name: action for names, action in groups.items() for name in names.split()}

@@ -8,6 +8,13 @@ import torch
 from offbeat.runtime.launch.devices import torch_internals
 from offbeat.runtime.launch.devices.classes import replace_classes
 from offbeat.runtime.launch.devices.mapping import Device, DeviceMapping
+from offbeat.runtime.launch.devices.moves import (
+    HOST,
+    copy_on_moves,
+    is_on_gpu,
+    names_gpu,
+    note_place,
+)
 from offbeat.runtime.launch.devices.patching import convert_argument
 from offbeat.runtime.launch.devices.streams import Event, Stream
 
@@ -22,6 +29,7 @@ FACTORIES = {
     torch.fft: "fftfreq rfftfreq",
     torch.Tensor: "new_empty new_empty_strided new_full new_ones new_tensor new_zeros",
 }
+CONVERTERS = "as_tensor", "asarray"  # which share their argument's memory if they can
 LOADER_PRIORITY = 5  # before torch's own for the CPU and CUDA, which have 10 and 20
 
 
@@ -45,6 +53,7 @@ def map_tensors(mapping: DeviceMapping) -> None:
     if not mapping.gpus:
         _remove_pinning()
         _map_tensor_types(mapping)
+        copy_on_moves()
 
 
 def _map_factory(owner: Any, name: str, mapping: DeviceMapping) -> None:
@@ -52,11 +61,18 @@ def _map_factory(owner: Any, name: str, mapping: DeviceMapping) -> None:
 
     @functools.wraps(factory)
     def create(*args: Any, **kwargs: Any) -> torch.Tensor:
+        is_gpu = None if mapping.gpus else names_gpu(kwargs.get("device"))
         if "device" in kwargs:
             kwargs["device"] = mapping.map_device(kwargs["device"])
         if "pin_memory" in kwargs and not mapping.gpus:
             kwargs["pin_memory"] = False
-        return factory(*args, **kwargs)
+        tensor = factory(*args, **kwargs)
+        if is_gpu:
+            given = args[0] if args else None
+            if name in CONVERTERS and not (given is tensor and is_on_gpu(tensor)):
+                tensor = tensor.clone() if given is tensor or not tensor.requires_grad else tensor
+            note_place(tensor, is_gpu)
+        return tensor
 
     torch_internals.keep_scriptable(factory, create)
     setattr(owner, name, create)
@@ -81,7 +97,8 @@ def _map_classes(mapping: DeviceMapping) -> None:
     def create_device(*args: Any, **kwargs: Any) -> Device:
         if len(args) == 1 and type(args[0]) is int:  # a build without CUDA would refuse it
             return Device("cuda", args[0])
-        return Device(*args, **kwargs)
+        device = Device(*args, **kwargs)
+        return HOST if device == HOST and isinstance(next(iter(args), ""), str) else device
 
     def create_stream(device: Any = None, **options: Any) -> torch.Stream:
         return stream(mapping.map_device(device), **options)

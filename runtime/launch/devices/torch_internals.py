@@ -4,6 +4,7 @@ from collections.abc import Callable
 from types import CodeType, FunctionType, ModuleType
 from typing import Any
 
+import torch
 from torch._dynamo.eval_frame import skip_code
 from torch.jit import _builtins, annotations
 from torch.nn.parallel import DistributedDataParallel
@@ -26,6 +27,11 @@ def keep_scriptable(function: Callable[..., Any], wrapper: Callable[..., Any]) -
     operator = _builtins._find_builtin(function)
     if operator is not None:
         _builtins._register_builtin(wrapper, operator)
+
+
+def has_storage(tensor: torch.Tensor) -> bool:
+    """Return whether a tensor has memory of its own, unlike those within ``torch.vmap``."""
+    return bool(torch._C._has_storage(tensor))
 
 
 def convert_script_annotations(convert: Callable[[Any], Any]) -> None:
