@@ -17,6 +17,7 @@ from offbeat.runtime.distributed.steppers.balancing import MicroBatchDivider
 from offbeat.runtime.distributed.steppers.base import Closure, Stepper, evaluate_closure
 from offbeat.runtime.distributed.steppers.clipping import make_clipper
 from offbeat.runtime.distributed.steppers.consistency import ConsistencyCheck
+from offbeat.runtime.distributed.steppers.earlier_means import EarlierMeans
 from offbeat.runtime.distributed.steppers.gossip import GradientGossipStepper
 from offbeat.runtime.distributed.steppers.gradients import GradientAverager
 from offbeat.runtime.distributed.steppers.group_gossip import GroupGossip
@@ -53,6 +54,9 @@ class AllReduceStepper(Stepper):
         is_plain = is_all_reduce_sgd(method) and method.exact and setup.has_optimizer
         # A machine that may be lost has to save enough to bring back the model.
         self.has_own_state = not is_plain or remote is not None
+        # With micro-batches of unequal number, a step averages only once.
+        may_repeat = is_all_reduce_sgd(method) and not method.exact and divider is None
+        self._earlier = EarlierMeans(setup.parameters.parameters()) if may_repeat else None
         self._averager = GradientAverager(
             parameters=setup.parameters,
             transport=connection.transport,
@@ -62,6 +66,7 @@ class AllReduceStepper(Stepper):
             island=connection.island_transport,
             counts=connection.counts,
             divider=divider,
+            earlier=self._earlier,
             on_means=None if remote is None else remote.average,
         )
         self._consistency = ConsistencyCheck(
@@ -233,6 +238,8 @@ class AllReduceStepper(Stepper):
             self._own_step.restore(state)
 
     def close(self) -> None:
+        if self._earlier is not None:
+            self._earlier.close()
         if self._averager.compressed is not None:
             self._averager.compressed.close()
         self._own_step = None

@@ -29,6 +29,7 @@ from offbeat.runtime.distributed.comm.transport import PendingSum, Transport
 from offbeat.runtime.distributed.model.parameters import LoopParameters
 from offbeat.runtime.distributed.steppers.balancing import MicroBatchDivider
 from offbeat.runtime.distributed.steppers.compressed_buckets import CompressedBuckets
+from offbeat.runtime.distributed.steppers.earlier_means import EarlierMeans
 from offbeat.runtime.distributed.torch_internals import call_after_backward, get_autograd_node
 
 BUCKET_BYTES = 2**24  # saved states have the rounding errors of each bucket
@@ -76,6 +77,7 @@ class GradientAverager:
         counts: The counter to whose "bytes" the size of compressed gradients is added.
         divider: With ``balance``, it scales this rank's gradient, and has the last bucket carry the
             ranks' speeds in front of the flags.
+        earlier: Keeps a step's earlier means out of the compressed values, if there are such.
         on_means: Averages the gradients and sends the speeds in place of this object. It is for
             ``offbeat launch``, where ``transport`` does not reach the other replicas.
 
@@ -101,6 +103,7 @@ class GradientAverager:
         island: Transport | None,
         counts: Counter[str],
         divider: MicroBatchDivider | None,
+        earlier: EarlierMeans | None,
         on_means: Callable[[], None] | None,
     ) -> None:
         self._parameters = parameters
@@ -110,6 +113,7 @@ class GradientAverager:
         self._on_start = on_start
         self._counts = counts
         self._divider = divider
+        self._earlier = earlier
         self._on_means = on_means
         self._table_size = divider.table_size if divider and not on_means else 0
         self._speeds = torch.empty(0)  # the divider's part of the last bucket
@@ -153,6 +157,10 @@ class GradientAverager:
         """Whether a backward pass that begins now is meant to average the gradients."""
         module = self._parameters.module
         return self._is_enabled and getattr(module, "require_backward_grad_sync", True)
+
+    @property
+    def _earlier_means(self) -> dict[int, Tensor]:
+        return {} if self._earlier is None else self._earlier.copies
 
     # -- The backward pass -----------------------------------------------------------------------
 
@@ -256,6 +264,8 @@ class GradientAverager:
             else:
                 torch.div(get_dense(gradient), divisor, out=share)
                 self._layouts[index] = gradient.sparse_dim() if gradient.is_sparse else 0
+            if index in self._earlier_means:
+                share.sub_(get_dense(self._earlier_means[index]), alpha=1 / divisor)
         if is_last:
             self._write_flags(flags, 1 / (n / weight), is_late, is_user)
         if divider and len(speeds):
@@ -319,6 +329,9 @@ class GradientAverager:
     @torch.no_grad()
     def _complete(self, is_late: bool = False) -> None:
         """Finish the averaging, and give the parameters the means."""
+        earlier = self._earlier
+        if earlier is not None:
+            earlier.copy_means()  # a late rank has had no backward pass
         if self._on_means is None:
             self._take_means(is_late)
         else:
@@ -326,7 +339,10 @@ class GradientAverager:
             self._on_start()
             if self._divider is not None:
                 self._divider.end_work()
-            self._on_means()
+            with nullcontext() if earlier is None else earlier.subtracted():
+                self._on_means()
+        if earlier is not None:
+            earlier.note_means()
         self.is_averaged = True
         self._served = set()
 
@@ -346,6 +362,8 @@ class GradientAverager:
                 if not users:
                     continue
                 layout = round(rows[SPARSE_DIMS][index] / users)
+            if index in self._earlier_means:
+                self._means[index] += get_dense(self._earlier_means[index])
             set_gradient(self._trainable[index], self._means[index], layout)
         self._means.clear()
 
@@ -367,6 +385,8 @@ class GradientAverager:
             self._complete(is_late)
         while self._has_late_ranks and not self._share_final_gradients(is_late):
             self._complete(is_late)  # the others accumulate a further batch
+        if self._earlier is not None:
+            self._earlier.forget()
         self.is_averaged = False
         self._served = {self._optimizer, *(self._served or ())}
 
@@ -401,6 +421,8 @@ class GradientAverager:
 
     def contribute_nothing(self) -> None:
         """Take part in the other ranks' averaging without a batch."""
+        if self._earlier is not None:
+            self._earlier.forget()
         for p in self._trainable:
             p.grad = None
         self._sum_remaining(is_user=False)
