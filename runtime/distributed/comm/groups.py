@@ -50,6 +50,8 @@ class GroupSettings(TypedDict, total=False):
 
 def find_timeout(group: Any) -> timedelta:
     """Return how long a collective of ``group`` may take."""
+    if isinstance(own := getattr(group, "timeout", None), timedelta):  # it is written in Python
+        return own
     for backend in get_backends(group).values():
         if (timeout := get_timeout(backend)) is not None:
             return timeout

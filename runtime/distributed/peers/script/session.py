@@ -23,12 +23,14 @@ from pathlib import Path
 
 import numpy as np
 import torch
+import torch.distributed as dist
 
 from offbeat.core import clock, system
 from offbeat.core.errors import FINAL_CODES, ComputeError
 from offbeat.core.tensors import is_tensor
 from offbeat.runtime.allreduce.quorum.healing import OpenRequest
 from offbeat.runtime.allreduce.quorum.snapshots import Snapshot, SnapshotRequest
+from offbeat.runtime.distributed.comm.groups import find_timeout
 from offbeat.runtime.distributed.comm.status import RankStatus
 from offbeat.runtime.distributed.model.parameters import copy_to_tensor
 from offbeat.runtime.distributed.peers.disk.attempts import ATTEMPT, INTERRUPTED, Attempt, read_line
@@ -331,11 +333,22 @@ class PeerSession:
                 return EndWait(value)
             if now_s > self.terminated_s + LEAVE_S:
                 return Action.LEAVE
+            self._check_timeout(now_s - began_s)
             member.requests.waiting_s = began_s
             self._pause()
             self._connection.transport.waited_s += clock.read_s() - now_s
             journal.note(Blocked, now_s)
         return Action.WAIT
+
+    def _check_timeout(self, waited_s: float) -> None:
+        """Raise ComputeError if an unchanged script has waited for longer than DDP would."""
+        if not (self.launch.is_unchanged and self.phase is Phase.TRAINING):
+            return
+        if waited_s > (limit_s := find_timeout(dist.group.WORLD).total_seconds()):
+            raise ComputeError(
+                f"{self.launch.name} has waited {limit_s:g} s for the other ranks' gradients. Let "
+                "all ranks take the same steps, or raise the timeout of init_process_group()."
+            )
 
     def _pause(self) -> None:
         """Wait for a change of the mailbox, whose lock the caller holds, or for a tick."""

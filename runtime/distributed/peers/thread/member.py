@@ -18,7 +18,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.core import system
-from offbeat.core.errors import Diverged, PeerError
+from offbeat.core.errors import ComputeError, Diverged, PeerError
 from offbeat.core.tensors import is_finite
 from offbeat.runtime.allreduce.quorum.fingerprints import Fingerprint
 from offbeat.runtime.allreduce.quorum.healing import Healer
@@ -471,7 +471,14 @@ class RunMember:
         for node in sorted(notes.keys() - set(before)):
             self.restarting.pop(node, None)
             self.add_event("joined", node, "" if notes[node].has_model else "it copies the model")
+        is_training = any(note.update.report for note in notes.values())
         for node, note in notes.items():
+            if self._launch.is_unchanged and note.is_closed and is_training:
+                raise ComputeError(
+                    f"{self._launch.names[node]} has ended after step {self.run_step}, while other "
+                    "ranks train on. Give all ranks the same number of batches, and let them stop "
+                    "together."
+                )
             if node in rejected and self._launch.is_unchanged:
                 raise Diverged(
                     f"at step {self.run_step}, {self._launch.names[node]} cannot go on: "
