@@ -66,6 +66,17 @@ def get_autograd_node() -> Any:
     return torch._C._current_autograd_node()
 
 
+def get_node_input(node: Any, slot: int) -> tuple[tuple[int, ...], torch.dtype]:
+    """Return the shape and the dtype of a gradient that an autograd node takes."""
+    metadata = node._input_metadata[slot]
+    return tuple(metadata.shape), metadata.dtype
+
+
+def count_node_inputs(node: Any) -> int:
+    """Return how many gradients an autograd node takes."""
+    return len(node._input_metadata)
+
+
 def get_extension_path() -> str:
     """Return the file of torch's compiled module, which links all its libraries."""
     return str(torch._C.__file__)
@@ -162,6 +173,11 @@ def confine_reducer(wrapper: DistributedDataParallel, group: dist.ProcessGroup) 
     wrapper._update_process_group(group)
 
 
+def has_comm_hook(wrapper: Any) -> bool:
+    """Return whether a communication hook has been registered on a wrapper."""
+    return bool(wrapper._comm_hooks)
+
+
 def find_unusual_option(wrapper: Any) -> str:
     """Return the name of an option with which a wrapper communicates outside its reducer."""
     options = {
@@ -222,6 +238,8 @@ def replace_process_groups(
         if store is not None:  # else this rank is no member
             c10d._world.pg_map[group] = given["backend"], store
             c10d._world.pg_backend_config[group] = str(c10d.BackendConfig(given["backend"]))
+            kinds = ["cpu", *["cuda"] * torch.cuda.is_available()]
+            group._device_types = list(map(torch.device, kinds))
         return group, store
 
     dist.Backend.register_backend(backend, create, extended_api=True, devices=["cpu", "cuda"])

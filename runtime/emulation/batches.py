@@ -87,6 +87,10 @@ class BatchPacer(ABC):
         finally:
             self._report.is_evaluating, self.evaluation_share = False, None
 
+    def wait_for_turn(self) -> None:
+        """Let the emulated clock reach the script, which may have computed ahead of it."""
+        self._script.wait_for_turn()
+
     def begin_fetching(self) -> None:
         """Note that the script's loader begins to fetch a share."""
         self._script.wait_for_turn()
@@ -103,6 +107,9 @@ class BatchPacer(ABC):
     @abstractmethod
     def finish_work(self) -> None:
         """Wait until the share's gradient would be complete. It may be called again."""
+
+    def add_wait(self, seconds: float) -> None:  # noqa: B027
+        """Note that the script has waited for other ranks within its batch."""
 
     def finish_batch(self) -> None:
         """Like ``finish_work``, without the method's own work, since more batches may follow."""
@@ -174,6 +181,9 @@ class GivenTimes(BatchPacer):
             passes_left = max(self._batches - self._reached_bytes / self._pass_bytes, 0)
             if passes_left < 1:
                 self._script.sleep_until(self._end_s - passes_left * self._backward_s)
+
+    def add_wait(self, seconds: float) -> None:
+        self._end_s += seconds
 
     def finish_batch(self) -> None:
         if self._end_s < math.inf:

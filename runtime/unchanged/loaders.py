@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 from torch.utils.data import DataLoader
 
 from offbeat.runtime.distributed.data.feeds import find_length
+from offbeat.runtime.unchanged.samplers import find_batch_size
 
 Indices = list[Any]
 
@@ -67,6 +68,7 @@ class LoaderPass:
 
     Attributes:
         length: Its number of batches, if that is known.
+        batch_size: The size of the script's own batches, if the loader shows it.
         fetched: How many of them the loader has returned.
         used: How many of them the script has trained on.
         indices: Its batches of indices, unless they have no size or belong to a saved state.
@@ -77,16 +79,12 @@ class LoaderPass:
     def __init__(self, loader: DataLoader[Any]) -> None:
         self.loader = loader
         self.length = find_length(loader)
+        self.batch_size = loader.batch_size or find_batch_size(loader)
         self.fetched = self.used = 0
         self.indices: IndexQueue | None = None
         self.fetch_s = 0.0
         self.size: BatchSize | None = None
         self._last_sizes: deque[BatchSize] = deque(maxlen=2)
-
-    @property
-    def batch_size(self) -> int | None:
-        """The size of the script's own batches, if the loader shows it."""
-        return self.loader.batch_size or getattr(self.loader.batch_sampler, "batch_size", None)
 
     def use_batch(self, seen_size: int | None) -> None:
         """Count a batch on which the model's first input has the length ``seen_size``.
@@ -109,6 +107,7 @@ class LoaderWatch:
 
     Attributes:
         training: The pass from which the last training batch has come.
+        fetches: The number of batches that all loaders have returned.
         on_pass: Is called with each new pass that has ``indices``, before it draws any.
     """
 
@@ -116,6 +115,7 @@ class LoaderWatch:
         self._passes: weakref.WeakKeyDictionary[object, LoaderPass] = weakref.WeakKeyDictionary()
         self._latest: LoaderPass | None = None  # that has returned a batch
         self.training: LoaderPass | None = None
+        self.fetches = 0
         self.on_pass: Callable[[LoaderPass], None] = lambda new: None
 
     def begin_pass(
@@ -134,6 +134,7 @@ class LoaderWatch:
         batch = fetch(iterator)
         if (own := self._passes.get(iterator)) is not None:
             own.fetched += 1
+            self.fetches += 1
             own.fetch_s = time.monotonic() - began_s
             self._latest = own
         return batch

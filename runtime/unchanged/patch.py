@@ -6,14 +6,16 @@ The classes are patched in place, since scripts test DDP's type, and ``torch.com
 import gc
 import multiprocessing
 import sys
+import weakref
 from collections.abc import Callable, Mapping
-from functools import cache, partial
+from functools import cache, partial, update_wrapper
 from typing import Any, NoReturn
 
 import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
+from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from offbeat.algorithms.base import ALGORITHMS
 from offbeat.algorithms.gossip import Gossip
@@ -29,6 +31,7 @@ from offbeat.runtime.distributed.peers.launch_settings import (
 from offbeat.runtime.distributed.place import before_wrapping
 from offbeat.runtime.distributed.settings import DEFAULT_LOCAL_STEPS, MethodArguments, Options
 from offbeat.runtime.distributed.torch_internals import (
+    list_tensors,
     watch_loader_passes,
     wrap_attribute,
     wrap_ddp_forward,
@@ -36,6 +39,7 @@ from offbeat.runtime.distributed.torch_internals import (
 from offbeat.runtime.experiment.components import make_part
 from offbeat.runtime.experiment.fitting import DEFAULT_TOPOLOGY, get_own_topology, needs_topology
 from offbeat.runtime.experiment.unchanged import check_method, parse_balance
+from offbeat.runtime.unchanged.loss_graph import IS_LOSS_SCALE
 from offbeat.runtime.unchanged.records import ScriptRecords
 from offbeat.runtime.unchanged.script import UnchangedScript
 from offbeat.runtime.unchanged.takeover import Takeover
@@ -152,6 +156,8 @@ def _patch_torch() -> None:
     wrap_attribute(Optimizer, "__init__", _create_optimizer)
     wrap_attribute(Optimizer, "zero_grad", torch.compiler.disable(_reset_gradients))
     wrap_attribute(torch.amp.GradScaler, "step", _forward_to(script.run_scaler_step))
+    wrap_attribute(torch.amp.GradScaler, "scale", torch.compiler.disable(_scale_loss))
+    register_optimizer_step_pre_hook(_forward_to(script.check_step))
     watch_loader_passes(
         lambda *given: _scripts[0].loaders.begin_pass(*given),
         lambda *given: _scripts[0].loaders.fetch_batch(*given),
@@ -188,12 +194,31 @@ def _add_optimizer(optimizer: Optimizer) -> None:
     if not hasattr(kind.step, "is_followed"):
         wrap_attribute(kind, "step", _forward_to(UnchangedScript.run_step))
         kind.step.is_followed = True  # type: ignore[attr-defined]
+    if (own_step := vars(optimizer).get("step")) is not None:  # an older scheduler has stored it
+        reference = weakref.ref(optimizer)
+        run_step = partial(_run_stored_step, own_step, reference)
+        vars(optimizer)["step"] = update_wrapper(run_step, own_step)
     _scripts[0].add_optimizer(optimizer)
+
+
+def _run_stored_step(
+    step: Callable[..., Any], reference: Callable[[], Any], *given: Any, **named: Any
+) -> Any:
+    run_step = _forward_to(UnchangedScript.run_step)
+    return run_step(lambda _, *given, **named: step(*given, **named), reference(), *given, **named)
 
 
 def _reset_gradients(reset: Any, optimizer: Optimizer, *given: Any, **named: Any) -> None:
     _scripts[0].skip_step(optimizer, only_optimizer=True)  # the script drops a gradient
     reset(optimizer, *given, **named)
+
+
+def _scale_loss(scale: Any, scaler: object, outputs: Any) -> Any:
+    scaled = scale(scaler, outputs)
+    for tensor in () if scaled is outputs else list_tensors(scaled):
+        if tensor.grad_fn is not None:  # with their own models, ranks have their own scales
+            tensor.grad_fn.metadata[IS_LOSS_SCALE] = True
+    return scaled
 
 
 def _destroy_group(destroy: Any, group: dist.ProcessGroup | None = None) -> None:

@@ -1,16 +1,13 @@
-"""Finds out whether a script's batches can be resized, and whether its loss needs a weight."""
+"""Finds out whether a script's loader and model allow its batches to be resized."""
 
-import sys
-from collections.abc import Sequence
-from types import FrameType
-
-import torch
 import torch.distributed as dist
-from torch import Tensor, nn
+from torch import nn
 from torch.utils.data import DistributedSampler, IterableDataset
 
+from offbeat.core.errors import ConfigError
 from offbeat.runtime.distributed.data.feeds import find_length
 from offbeat.runtime.unchanged.loaders import LoaderPass, LoaderWatch
+from offbeat.runtime.unchanged.samplers import describe_unknown_sampler
 
 MAX_OVERLAP = 1.5  # the samples of all ranks in an epoch, over those of the data set
 
@@ -47,32 +44,12 @@ def find_resize_obstacle(loaders: LoaderWatch, model: nn.Module) -> str:
         return "the script draws each batch from several loaders"
     if not is_partition(current):
         return "each rank reads its whole data set, which may not be the others'"
-    return ""
+    return describe_unknown_sampler(current.loader)
 
 
-def describe_unequal_call(name: str, tensors: Sequence[Tensor], batch_size: int | None) -> str:
-    """Return why a collective call within a batch needs equal batches; "" if it does not.
-
-    A number for a log does not, and neither does a loss that is repeated for each sample.
-    """
-    if not tensors:
-        return ""
-    sent = tensors[-1]
-    has_labels = sent.shape == (batch_size,) and sent.dtype == torch.int64
-    if (sent.ndim > 1 and ("gather" in name or "reduce" in name)) or (
-        has_labels and "gather" in name
-    ):
-        return "the script exchanges features within a batch, which assumes equal batches"
-    return ""
-
-
-def is_divided_by_all_tokens() -> bool:
-    """Return whether the caller is Hugging Face's Trainer, and divides by all ranks' tokens."""
-    frame: FrameType | None = sys._getframe()
-    while frame is not None:
-        if frame.f_code.co_name == "training_step" and "num_items_in_batch" in frame.f_locals:
-            arguments = getattr(frame.f_locals.get("self"), "args", None)
-            is_global = getattr(arguments, "average_tokens_across_devices", False)
-            return is_global and frame.f_locals["num_items_in_batch"] is not None
-        frame = frame.f_back
-    return False
+def make_resize_refusal(problem: str) -> ConfigError:
+    """Return the error for a script whose batches must keep their size."""
+    return ConfigError(
+        f"balance: the batches cannot be resized, because {problem}. Leave balance out, or port "
+        "the script to offbeat.DistributedOptimizer, which divides micro-batches."
+    )

@@ -2,8 +2,7 @@
 
 From time to time the ranks exchange their speeds and their samplers' next indices. Each then pools
 the batches that all would have loaded for one backward pass, and takes its part of them. So a step
-has DDP's samples, whatever the sampler. A gradient is weighted by its batch's size, which gives
-DDP's gradient if the loss is a mean over the samples.
+has DDP's samples. ``loss_weights.py`` makes their gradient DDP's.
 """
 
 import math
@@ -20,28 +19,46 @@ import torch.distributed as dist
 from torch import nn
 from torch.utils.data import BatchSampler, DistributedSampler
 
-from offbeat.core.errors import ConfigError
+from offbeat.core import clock
 from offbeat.core.logs import log
 from offbeat.runtime.distributed.data.feeds import find_length
 from offbeat.runtime.unchanged.epochs import EpochEnds, gather_from_all
 from offbeat.runtime.unchanged.loaders import Indices, LoaderPass
+from offbeat.runtime.unchanged.resize_checks import make_resize_refusal
+from offbeat.runtime.unchanged.samplers import list_samplers
 from offbeat.workers.fleet.balance import Balance, Balancer
 from offbeat.workers.fleet.division import divide_step
 
 MAX_INTERVAL = 32  # steps between two plans; the first ones are 1, 2, 4, ... steps apart
+IDLE_STEPS = 16  # after which the log explains why a rank that mostly waits gets no more samples
+MIN_SIZE = 2  # BatchNorm fails on one sample, and squeeze() drops its dimension
+MIN_SLOWDOWN = 1.2
+KEPT_BATCHES = 2  # at the end of a pass, since drawing them makes some samplers begin a new epoch
 
 
 class Offer(NamedTuple):
-    """A rank's seconds per sample and their error, and its next batches from ``position`` on."""
+    """What a rank tells the others for a plan.
+
+    Attributes:
+        seconds: Its time for a sample.
+        error: The relative standard error of that time.
+        waiting_share: The share of its time in which it has waited for others.
+        position: That of the first of its next ``batches``.
+    """
 
     seconds: float
     error: float
+    waiting_share: float
     position: int
     batches: list[Indices]
 
 
 class BatchResizer:
-    """Plans the sizes of this rank's batches, which grow by at most the factor ``max_growth``."""
+    """Plans the sizes of this rank's batches, which grow by at most the factor ``max_growth``.
+
+    Attributes:
+        has_resized: Whether any rank has had, or is about to have, a batch of another size.
+    """
 
     def __init__(self, max_growth: float) -> None:
         self._max_growth = max_growth
@@ -51,7 +68,8 @@ class BatchResizer:
         self._named: set[int] = set()  # the ranks that the log has called slow
         self._steps = self._step_batches = 0
         self._due_step = 1
-        self._has_grown = False
+        self._has_grown = self._has_explained = self.has_resized = False
+        self._began_s = self._waited_s = 0.0
         self._last: LoaderPass | None = None
         self._model = nn.Module()
         self._began_training: set[bool] = set()  # the modes in which the ranks began later epochs
@@ -60,6 +78,10 @@ class BatchResizer:
     def add_time(self, seconds: float, samples: int) -> None:
         """Note the time of a batch."""
         self._balancer.observe(0, seconds / samples, samples=1)
+
+    def add_wait(self, seconds: float) -> None:
+        """Note that this rank has waited for others."""
+        self._waited_s += seconds
 
     def begin_pass(self, new: LoaderPass) -> None:
         """Plan a new epoch's first batches, if every rank can derive the others' without a message.
@@ -88,19 +110,20 @@ class BatchResizer:
         )
         obstacle = next(filter(None, obstacles), epochs.obstacle)
         if obstacle or len(set(lengths)) > 1:
-            raise ConfigError(
-                "balance: the batches cannot be resized, because "
-                f"{obstacle or 'the ranks have different data sets'}. Leave balance out, or port "
-                "the script to offbeat.DistributedOptimizer, which divides micro-batches."
-            )
+            raise make_resize_refusal(obstacle or "the ranks have different data sets")
         self._began_training |= set(modes) if self._last is not None else set()
         self._last, self._due_step = current, 0
 
-    def follow_step(self, batches: int) -> None:
-        """Plan the next batches if that is due, after a step of so many. All ranks must call it."""
+    def follow_step(self, batches: int) -> bool:
+        """Plan the next batches if that is due after a step of so many, and return whether it was.
+
+        All ranks must call it.
+        """
         self._steps, self._step_batches, current = self._steps + 1, batches, self._last
+        if self._steps == 1:
+            self._began_s, self._waited_s = clock.read_s(), 0.0
         if self._steps < self._due_step or current is None or current.indices is None:
-            return
+            return False
         interval = min(self._steps, MAX_INTERVAL)
         self._due_step = self._steps + interval
         estimate, queue = self._balancer.list_estimates().get(0), current.indices
@@ -109,13 +132,19 @@ class BatchResizer:
             # A step's batches get one size, since a script may divide by the tokens of them all.
             start = current.used + self._round_to_steps(queue.position - current.used)
             skipped = start - queue.position
-            upcoming = queue.peek(skipped + 2 * interval * batches)[skipped:]
-            offers = gather_from_all(Offer(seconds, error, start, upcoming))
+            count = skipped + 2 * interval * batches
+            if not isinstance(list_samplers(current.loader)[-1], DistributedSampler):
+                count = min(count, (current.length or 0) - KEPT_BATCHES - queue.position)
+            upcoming = queue.peek(max(count, 0))[skipped:]
+            share = self._waited_s / (clock.read_s() - self._began_s or 1)
+            offers = gather_from_all(Offer(seconds, error, share, start, upcoming))
             self._seconds, self._errors = np.array([offer[:2] for offer in offers]).T
             self._sizes = self._divide(current.batch_size or 1, self._sizes)
             first = max(offer.position for offer in offers)
             self._plan(current, first, [one.batches[first - one.position :] for one in offers])
         self._report_sizes(current.batch_size or 1)
+        self._explain_waits([offer.waiting_share for offer in offers], current.batch_size or 1)
+        return True
 
     def _round_to_steps(self, batches: int) -> int:
         return math.ceil(batches / self._step_batches) * self._step_batches
@@ -128,6 +157,7 @@ class BatchResizer:
             size = len(batches[0])
             if all(len(batch) == size for batch in batches):
                 sizes = self._sizes if size == current.batch_size else self._divide(size, ())
+                self.has_resized |= len(set(sizes)) > 1
                 pooled, start = [index for batch in batches for index in batch], sum(sizes[:rank])
                 current.indices.planned[position] = pooled[start : start + sizes[rank]]
 
@@ -139,7 +169,11 @@ class BatchResizer:
             return [size] * len(self._seconds)
         before = [own // unit for own in current]
         counts = divide_step(unit * self._seconds, self._errors, size // unit, before, most)
-        return [unit * count for count in counts]
+        sizes = [unit * count for count in counts]
+        while min(sizes) < min(size, MIN_SIZE):
+            sizes[sizes.index(max(sizes))] -= 1
+            sizes[sizes.index(min(sizes))] += 1
+        return sizes
 
     def _report_sizes(self, size: int) -> None:
         if self._sizes[dist.get_rank()] > size and not self._has_grown:
@@ -153,6 +187,29 @@ class BatchResizer:
                     "batches now have %d samples in place of %d, and the largest have %d.",
                     *(rank, self._seconds[rank] / self._seconds.min(), own, size, max(self._sizes)),
                 )
+
+    def _explain_waits(self, shares: list[float], size: int) -> None:
+        """Say once why nothing is resized, if a rank mostly waits."""
+        is_idle = self._steps >= IDLE_STEPS and max(shares) > 0.5 and not self.has_resized
+        if not is_idle or self._has_explained or dist.get_rank():
+            return
+        self._has_explained = True
+        if min(shares) > max(shares) / 2:
+            reason = "all ranks wait, as for slow links. Use a compressor"
+        elif self._seconds.max() > MIN_SLOWDOWN * self._seconds.min():
+            reason = (
+                f"batches of {size} samples cannot grow within max_growth={self._max_growth:g}, or "
+                "the loader has drawn them before they could be planned"
+            )
+        else:
+            reason = (
+                f"rank {np.argmin(shares)} loses its time outside the loader, the forward pass and "
+                "the backward pass"
+            )
+        log.warning(
+            "balance: rank %d waits for %.0f%% of the time, but no batch is resized, because %s.",
+            *(np.argmax(shares), 100 * max(shares), reason),
+        )
 
     def _explain_memory_errors(self, size: int) -> None:
         show_error = sys.excepthook

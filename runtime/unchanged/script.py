@@ -6,6 +6,7 @@ So several forward passes before one backward pass are one batch, also through s
 """
 
 import atexit
+import math
 import os
 import sys
 from collections.abc import Callable, Iterator
@@ -22,21 +23,22 @@ from torch.optim import Optimizer
 from offbeat.core import clock
 from offbeat.core.errors import ConfigError
 from offbeat.core.logs import log
-from offbeat.runtime.distributed.comm.collectives import reading_calls, unobserved
+from offbeat.runtime.distributed.comm.collectives import read_calls, unobserved
 from offbeat.runtime.distributed.model.optimizer_set import has_gradient
 from offbeat.runtime.distributed.reporting.first_step import StepSize, announce
 from offbeat.runtime.distributed.torch_internals import call_after_backward, list_tensors
 from offbeat.runtime.emulation.batches import BatchPacer
 from offbeat.runtime.unchanged.epochs import EpochEnds
 from offbeat.runtime.unchanged.loaders import LoaderWatch
+from offbeat.runtime.unchanged.loss_weights import LossWeights
 from offbeat.runtime.unchanged.resize_checks import (
-    describe_unequal_call,
     find_resize_obstacle,
-    is_divided_by_all_tokens,
     is_partition,
     is_shuffled_among_ranks,
+    make_resize_refusal,
 )
 from offbeat.runtime.unchanged.resizing import BatchResizer
+from offbeat.runtime.unchanged.script_calls import ScriptCalls, wait_for_gpu
 from offbeat.runtime.unchanged.takeover import NO_WRAPPER, Takeover
 from offbeat.runtime.unchanged.training import Training
 
@@ -64,14 +66,17 @@ class UnchangedScript:
         self._phase = Phase.BETWEEN_STEPS
         self._steps = self._step_calls = 0
         self._batches = 0  # of the current step
-        self._weight = 1.0  # of the current batch: its size, over the one that the script gave it
-        self._began_s = 0.0  # of that batch
-        self._forward_depth = 0
+        self._began_s = self._computed_s = 0.0  # of the current batch, without its waits
+        self._fetches = 0  # of all loaders, when that batch got its size
+        self._is_in_forward = False
+        self._is_unsynced = False  # whether the last batch was within no_sync()
         self._awaits_backward = False  # after a forward pass that has begun no batch
         self._trains_in_eval_mode = False
         self._is_busy = False  # in a backward pass, a step or offbeat's own code
-        self._first_calls = ExitStack()  # reads the collective calls of the first batch
-        self._unequal_call = ""
+        self._is_in_backward = False
+        self._loss = LossWeights()
+        self._calls = ScriptCalls(self._resizer is not None, self._note_wait)
+        read_calls(self._calls.reading)
         self.has_backward = False
 
     @property
@@ -104,35 +109,47 @@ class UnchangedScript:
         **named: Any,
     ) -> T:
         """Let a wrapper ``prepare`` its forward pass, and begin a batch if that is for training."""
-        with self.takeover.preparing_forward(wrapper), unobserved():
+        takeover = self.takeover
+        if not takeover.follows(wrapper):
+            return prepare(wrapper, *inputs, **named)
+        with takeover.preparing_forward(wrapper), unobserved():
             prepared = prepare(wrapper, *inputs, **named)
-        self._forward_depth += 1
+        self._is_in_forward = True
         if self._is_busy:
             return prepared
         if not torch.is_grad_enabled():
             self.loaders.note_evaluation()
-        elif self._phase is Phase.IN_BATCH:
+            return prepared
+        first = next(iter(list_tensors((inputs, named))), None)
+        seen_size = len(first) if first is not None and first.ndim else None
+        if takeover.has_new_wrapper:  # the script has given up its step, as after a memory error
+            self._phase = Phase.BETWEEN_STEPS
+        if self._phase is Phase.IN_BATCH:
             self._training.model.require_backward_grad_sync |= wrapper.require_backward_grad_sync
+            self._is_unsynced &= not wrapper.require_backward_grad_sync
+            if self.loaders.fetches != self._fetches:  # the last forward pass had no backward pass
+                self._use_batch(seen_size)
         elif any(p.requires_grad for p in wrapper.parameters()):
             # A script may evaluate without no_grad(), and on one rank alone.
             if wrapper.module.training or self._trains_in_eval_mode:
-                first = next(iter(list_tensors((inputs, named))), None)
-                seen_size = len(first) if first is not None and first.ndim else None
                 self._begin_batch(wrapper.require_backward_grad_sync, seen_size)
+                self._is_unsynced = not wrapper.require_backward_grad_sync
             else:
                 self._awaits_backward = True
         return prepared
 
     def after_forward[T](self, finish: Callable[..., T], wrapper: object, output: object) -> T:
         """Let a wrapper ``finish`` its forward pass."""
-        self._forward_depth = max(self._forward_depth - 1, 0)
+        self._is_in_forward = False
         return finish(wrapper, output)
 
     def _begin_step(self) -> None:
         with self._being_busy(), unobserved():
             if self.takeover.is_outdated:
                 self.takeover.open_training(self._steps)
+                self._epochs = EpochEnds()
             self._training.begin_step()
+            self._calls.begin_step(self._training.model)
             if not self._batches:  # after the training's own handlers, so that it runs before them
                 atexit.register(self.close_unless_failing)
         self._batches = 0
@@ -140,16 +157,14 @@ class UnchangedScript:
     def _begin_batch(self, is_averaged: bool, seen_size: int | None = None) -> None:
         if self._phase is Phase.BETWEEN_STEPS:
             self._begin_step()
-        self._phase, self._awaits_backward = Phase.IN_BATCH, False
+        self._phase, self._awaits_backward, self._is_unsynced = Phase.IN_BATCH, False, False
         self._batches += 1
         self._training.model.require_backward_grad_sync = is_averaged
-        self.loaders.use_batch(seen_size)
-        current, size_share, self._weight = self.loaders.training, 1.0, 1.0
+        self._use_batch(seen_size)
+        current, size_share = self.loaders.training, 1.0
         if current is not None and current.size is not None:
-            self._weight = current.size.samples / current.size.given
             size_share = current.size.samples / (current.batch_size or 1)
-        if not self._steps:
-            self._first_calls.enter_context(reading_calls(self._read_call))
+        self._calls.is_timed = True
         if (pacer := self._training.pacer) is not None:
             if isinstance(pacer, BatchPacer):
                 pacer.batch_share = size_share
@@ -158,9 +173,26 @@ class UnchangedScript:
         if pacer is not None:
             pacer.begin_share(1)
 
-    def _read_call(self, name: str, tensors: list[Tensor]) -> None:
-        size = self.loaders.training.batch_size if self.loaders.training else None
-        self._unequal_call = self._unequal_call or describe_unequal_call(name, tensors, size)
+    def _use_batch(self, seen_size: int | None) -> None:
+        self.loaders.use_batch(seen_size)
+        self._fetches, current = self.loaders.fetches, self.loaders.training
+        if current is not None and not self._steps:
+            self._calls.first_size = current.batch_size
+        if current is not None and current.size is not None and self._has_resized:
+            self._calls.size = current.size.samples
+
+    @property
+    def _has_resized(self) -> bool:
+        return self._resizer is not None and self._resizer.has_resized
+
+    def _note_wait(self, seconds: float) -> None:
+        """Leave a wait for other ranks out of the time of the current batch."""
+        self._began_s += seconds
+        if self._resizer is not None:
+            self._resizer.add_wait(seconds)
+        pacer = self.takeover.training and self._training.pacer
+        if self._calls.is_timed and isinstance(pacer, BatchPacer):
+            pacer.add_wait(seconds)
 
     def run_backward(
         self,
@@ -176,19 +208,21 @@ class UnchangedScript:
             self._begin_late_batch()
         if self._is_busy or self._phase is Phase.BETWEEN_STEPS:
             return backward(tensors, grad_tensors, *more, **named)
-        self._first_calls.close()
-        roots = list_tensors(tensors)
-        if self._weight != 1 and not is_divided_by_all_tokens():
-            given = list_tensors(grad_tensors) or map(torch.ones_like, roots)
-            grad_tensors = [self._weight * gradient for gradient in given]
-        ends_batch = self._phase is Phase.IN_BATCH
-        with ExitStack() as hooks, self._being_busy():
+        roots, ends_batch = list_tensors(tensors), self._phase is Phase.IN_BATCH
+        if not self._steps:
+            self._loss.inspect(roots)
+        with ExitStack() as stack, self._being_busy():
+            grad_tensors = self._weigh_loss(roots, grad_tensors, stack)
             if ends_batch and roots and roots[0].requires_grad:
                 # This callback is the first in the queue, so it comes before any wait for a mean.
-                hooks.enter_context(
+                stack.enter_context(
                     roots[0].register_hook(lambda _: call_after_backward(self._end_computation))
                 )
+            self._is_in_backward, self._computed_s = True, math.inf
+            stack.callback(setattr, self, "_is_in_backward", False)
             backward(tensors, grad_tensors, *more, **named)
+        if self._resizer is not None:
+            self._resizer.add_wait(max(clock.read_s() - self._computed_s, 0.0))
         self._phase, training = Phase.AFTER_BACKWARD, self._training
         training.end_backward()
         if ends_batch and not isinstance(training.pacer, BatchPacer | None):
@@ -198,13 +232,31 @@ class UnchangedScript:
             self._take_step(training.step, _NO_OPTIMIZER)
         return None
 
+    def _weigh_loss(self, roots: list[Tensor], given: Any, stack: ExitStack) -> Any:
+        """Return the gradients of the ``roots``. The ``stack`` holds the hooks that they need."""
+        current = self.loaders.training
+        if not self._has_resized or current is None or current.size is None:
+            return given
+        if self._calls.obstacle:
+            raise make_resize_refusal(self._calls.obstacle)
+        gradients = list_tensors(given) or [torch.ones_like(root) for root in roots]
+        if not self._loss.is_due:
+            return stack.enter_context(self._loss.weighting(roots, gradients, current.size))
+        wait_for_gpu()
+        if isinstance(pacer := self._training.pacer, BatchPacer):
+            pacer.wait_for_turn()
+        began_s = clock.read_s()
+        gradients = stack.enter_context(self._loss.weighting(roots, gradients, current.size))
+        self._note_wait(clock.read_s() - began_s)
+        return gradients
+
     def _begin_late_batch(self) -> None:
         """Begin the batch of a backward pass that no forward pass has announced, if it has one."""
         if self._phase is Phase.IN_BATCH:
             return
         self._trains_in_eval_mode |= self._awaits_backward
         # Under Lightning's manual optimisation, one forward pass has several backward passes.
-        is_of_model = self._awaits_backward or self._forward_depth > 0
+        is_of_model = self._awaits_backward or self._is_in_forward
         is_sharded = self.takeover.is_ddp and not self.takeover.has_wrappers
         if is_of_model or (is_sharded and dist.is_initialized()):
             self._begin_batch(is_averaged=True)
@@ -213,13 +265,14 @@ class UnchangedScript:
         pacer, current = self._training.pacer, self.loaders.training
         if isinstance(pacer, BatchPacer):
             pacer.finish_batch()
+        self._calls.is_timed = False
         if self._resizer is None or current is None or current.size is None:
             return
-        if not clock.is_emulated():
-            if torch.cuda.is_initialized():
-                torch.cuda.current_stream().synchronize()
-            self._began_s -= current.fetch_s
-        self._resizer.add_time(clock.read_s() - self._began_s, current.size.samples)
+        wait_for_gpu()
+        self._computed_s = clock.read_s()
+        fetch_s = 0.0 if clock.is_emulated() else current.fetch_s
+        if not self._loss.is_eager:
+            self._resizer.add_time(self._computed_s - self._began_s + fetch_s, current.size.samples)
 
     # -- Steps -------------------------------------------------------------------------------------
 
@@ -228,6 +281,8 @@ class UnchangedScript:
     ) -> Any:
         """Take an optimiser's ``step`` as the method does, if that optimiser is the model's."""
         takeover = self.takeover
+        if self._is_in_backward and takeover.is_of_model(optimizer):
+            takeover.refuse("the script steps an optimiser within the backward pass")
         if self._is_busy or (takeover.has_wrappers and not takeover.is_of_model(optimizer)):
             return step(optimizer, *given, **named)
         closure = given[0] if given else named.get("closure")
@@ -251,6 +306,15 @@ class UnchangedScript:
             raise takeover.make_refusal(problem, "allreduce")
         self._take_step(self._training.step, optimizer)
         return loss
+
+    def check_step(self, optimizer: Optimizer, *_: object) -> None:
+        """Raise ConfigError for a step that the method should have taken, but has not seen."""
+        takeover = self.takeover
+        if takeover.takes_steps and not self._is_busy and takeover.is_of_model(optimizer):
+            raise ConfigError(
+                "patch_ddp(): the script has stored optimizer.step before this call, so "
+                f"{takeover.name} cannot take its steps. Call it before the optimiser is made."
+            )
 
     def _check_not_alone(self) -> None:
         if dist.is_initialized():
@@ -316,7 +380,8 @@ class UnchangedScript:
 
     def _take_step(self, step: Callable[[Optimizer, StepSize], bool], optimizer: Optimizer) -> None:
         self._step_calls += 1
-        self._first_calls.close()
+        if self._is_unsynced and step == self._training.step:
+            self.takeover.refuse("the script steps on a gradient that no_sync() has kept local")
         current = self.loaders.training
         size = StepSize(self._batches, None if current is None else current.batch_size)
         with self._being_busy(), unobserved():
@@ -341,14 +406,20 @@ class UnchangedScript:
         if self._steps == 1:
             self._report_takeover()
         if self._resizer is not None:
-            self._resizer.follow_step(self._batches)
+            self._loss.end_step()
+        self._calls.end_step()
+        has_planned = self._resizer is not None and self._resizer.follow_step(self._batches)
+        has_ended = epochs.take_end()
+        if self._has_resized and (has_planned or has_ended):
+            self._loss.request_comparison()
         may_differ = training.has_own_models or any(True for _ in training.model.buffers())
-        if epochs.take_end() and takes_means and may_differ:
+        if has_ended and takes_means and may_differ:
             training.adopt_mean()
             records.has_own_model = False
 
     def _find_resize_obstacle(self) -> str:
-        return find_resize_obstacle(self.loaders, self._training.model) or self._unequal_call
+        obstacle = find_resize_obstacle(self.loaders, self._training.model)
+        return obstacle or self._calls.obstacle or self._loss.obstacle
 
     def _report_takeover(self) -> None:
         takeover, training = self.takeover, self._training
@@ -373,7 +444,7 @@ class UnchangedScript:
             reason = self._epochs.obstacle or "the loader has no length"
             lines.append(f"Evaluations and checkpoints have rank 0's own model, since {reason}.")
         if self._resizer is not None:
-            lines.append("Batches may be resized, which assumes that the loss is a mean over them.")
+            lines.append("Batches may be resized.")
         announce(f"offbeat: {' '.join(lines)}")
 
     # -- The end -----------------------------------------------------------------------------------

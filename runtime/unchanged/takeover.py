@@ -24,6 +24,7 @@ from offbeat.runtime.distributed.torch_internals import (
     confine_reducer,
     detach_reducer,
     find_unusual_option,
+    has_comm_hook,
 )
 from offbeat.runtime.experiment.components import make_part
 from offbeat.runtime.experiment.training import is_all_reduce_sgd
@@ -51,7 +52,6 @@ class WrapperInfo:
     def __init__(self, wrapper: DistributedDataParallel) -> None:
         self.group: dist.ProcessGroup = wrapper.process_group
         self.trainable = {id(p) for p in wrapper.parameters() if p.requires_grad}
-        self.has_hook = False
 
 
 class Takeover:
@@ -61,6 +61,7 @@ class Takeover:
         name: The method's name.
         is_ddp: Whether the method is PyTorch's own DDP, which is left as it is.
         takes_steps: Whether the method steps the optimisers, and not the script.
+        has_new_wrapper: Whether the script has made a wrapper since the training began.
         training: The current training, from the first batch until ``close``.
     """
 
@@ -79,7 +80,7 @@ class Takeover:
         )
         self._optimizers: weakref.WeakKeyDictionary[Optimizer, None] = weakref.WeakKeyDictionary()
         self._frozen: list[Tensor] = []  # when the training began
-        self._has_new_wrapper = self._has_new_optimizer = False
+        self.has_new_wrapper = self._has_new_optimizer = False
         self.training: Training | None = None
 
     def refuse(self, problem: str) -> None:
@@ -126,7 +127,7 @@ class Takeover:
         info = WrapperInfo(wrapper)
         for old in [one for one, its in self._wrappers.items() if its.trainable & info.trainable]:
             del self._wrappers[old]
-        self._wrappers[wrapper], self._has_new_wrapper = info, True
+        self._wrappers[wrapper], self.has_new_wrapper = info, True
         named = wrapper.module.named_parameters()
         is_whole = not any(
             hasattr(p, "device_mesh") or (p.requires_grad and name in wrapper.parameters_to_ignore)
@@ -142,13 +143,30 @@ class Takeover:
         else:
             detach_reducer(wrapper)
 
+    def follows(self, wrapper: DistributedDataParallel) -> bool:
+        """Return whether a wrapper is taken over.
+
+        A copy, or one that is older than the patch, is taken over once an optimiser trains it.
+        Until then it is torch's own, as an average of the weights needs.
+        """
+        if wrapper not in self._wrappers and torch.is_grad_enabled():
+            own = set(map(id, wrapper.parameters()))
+            is_replaced = any(own & info.trainable for info in self._wrappers.values())
+            if not is_replaced and any(own & list_parameter_ids(one) for one in self._optimizers):
+                self.add_wrapper(wrapper)
+        return wrapper in self._wrappers
+
     def add_hook(self, wrapper: DistributedDataParallel, hook: CommHook) -> CommHook:
         """Return the function to register in place of a script's communication ``hook``."""
+        self._check_options(wrapper)  # DDP registers hooks itself for some of them
         self.refuse("the script registers a communication hook")
         if self._hook is not None:
             raise ConfigError("hook: the script registers a hook itself. Use ddp without one.")
-        self._wrappers[wrapper].has_hook = True
         return self._follow_hook(hook) if self.launch and self.launch.emulation else hook
+
+    def _check_options(self, wrapper: DistributedDataParallel) -> None:
+        if option := find_unusual_option(wrapper):
+            self.refuse(f"the script's DistributedDataParallel uses {option}")
 
     def _follow_hook(self, hook: CommHook) -> CommHook:
         # DDP checks the annotations, and refuses bf16_compress_hook by its name without NCCL.
@@ -161,18 +179,12 @@ class Takeover:
     @contextmanager
     def preparing_forward(self, wrapper: DistributedDataParallel) -> Iterator[None]:
         """Return the context in which a wrapper broadcasts its buffers, if the method lets it."""
-        if (info := self._wrappers.get(wrapper)) is None:
-            raise ConfigError(
-                "patch_ddp() cannot take over a DistributedDataParallel that was created before "
-                "it, or copied. Call it first, and wrap each model anew."
-            )
-        if option := find_unusual_option(wrapper):
-            self.refuse(f"the script's DistributedDataParallel uses {option}")
-        if self.is_ddp and not info.has_hook:
-            info.has_hook = True
-            if self._hook is not None or (self.launch and self.launch.emulation):
-                state, hook = make_torch_hook(self._hook, info.group)
-                register_own_hook(wrapper, state, self._follow_hook(hook))
+        info = self._wrappers[wrapper]
+        self._check_options(wrapper)
+        needs_hook = self._hook is not None or (self.launch and self.launch.emulation)
+        if self.is_ddp and needs_hook and not has_comm_hook(wrapper):
+            state, hook = make_torch_hook(self._hook, info.group)
+            register_own_hook(wrapper, state, self._follow_hook(hook))
         own_group = wrapper.process_group
         if not self.takes_steps:
             wrapper.process_group = info.group
@@ -215,11 +227,13 @@ class Takeover:
     @property
     def is_outdated(self) -> bool:
         """Whether the script has another model or optimiser than its training, or no training."""
-        if self.training is None or self._has_new_wrapper:
+        if self.training is None or self.has_new_wrapper:
             return True
-        if self._has_new_optimizer and self.takes_steps:
+        if self._has_new_optimizer and not self.is_ddp:
             self._has_new_optimizer = False
-            if self._list_optimizers() != list(self.training.optimizers):
+            old, new = list(self.training.optimizers), self._list_optimizers()
+            # A compressor's rules depend only on the classes.
+            if old != new if self.takes_steps else {*map(type, old)} != {*map(type, new)}:
                 return True
         return not self.is_ddp and any(p.requires_grad for p in self._frozen)
 
@@ -235,7 +249,7 @@ class Takeover:
             self._frozen = [p for one in self._wrappers for p in one.parameters()]
             self._frozen = [p for p in self._frozen if not p.requires_grad]
             self.training = self._make_training(model, optimizers, first_step)
-        self._has_new_wrapper = self._has_new_optimizer = False
+        self.has_new_wrapper = self._has_new_optimizer = False
         return self.training
 
     @contextmanager

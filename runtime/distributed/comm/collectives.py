@@ -8,7 +8,8 @@ makes them all. Without an observer, the wrappers only forward.
 import sys
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from dataclasses import dataclass
 from functools import cache, wraps
 from types import FrameType
 from typing import Any
@@ -30,6 +31,19 @@ COLLECTIVES = ("all", "barrier", "broadcast", "gather", "monitoredbarrier", "red
 COUNTING_BACKENDS = ("gloo", "nccl", "nccl2")
 
 
+@dataclass
+class Call:
+    """A collective call. Its input is the last of its ``tensors``, and ``work`` its handle."""
+
+    name: str
+    group: dist.ProcessGroup
+    tensors: list[torch.Tensor]
+    work: dist.Work | None = None
+
+
+Reader = Callable[[Call], AbstractContextManager[None]]
+
+
 class _ThreadState(threading.local):
     def __init__(self) -> None:
         self.observers: list[Observer] = []
@@ -38,7 +52,7 @@ class _ThreadState(threading.local):
 
 _thread = _ThreadState()
 _calling_threads: set[int] = set()  # those that have made a collective call on the default group
-_readers: list[Callable[[str, list[torch.Tensor]], None]] = []
+_readers: list[Reader] = []  # at most one
 
 
 def observe(observer: Observer) -> None:
@@ -52,24 +66,17 @@ def stop_observing(observer: Observer) -> None:
     _thread.observers = [one for one in _thread.observers if one != observer]
 
 
-@contextmanager
-def reading_calls(reader: Callable[[str, list[torch.Tensor]], None]) -> Iterator[None]:
-    """Within the block, give ``reader`` each collective's name and tensors, with the input last."""
+def read_calls(reader: Reader) -> None:
+    """Make each collective call of the script within the context that ``reader`` returns."""
     _wrap_collectives()
-    _readers.append(reader)
-    try:
-        yield
-    finally:
-        _readers.remove(reader)
+    _readers[:] = [reader]
 
 
-def report_call(name: str, arguments: object) -> bool:
-    """Pass a call of the script to the readers and return True; return False for offbeat's own."""
-    if _thread.is_paused:
-        return False
-    for reader in _readers:
-        reader(name, list_tensors(arguments))
-    return True
+@contextmanager
+def reporting_call(call: Call) -> Iterator[bool]:
+    """Return the context of a ``call``. It yields whether that is the script's own."""
+    with _readers[0](call) if _readers and not _thread.is_paused else nullcontext():
+        yield not _thread.is_paused
 
 
 @contextmanager
@@ -94,10 +101,12 @@ def _wrap(method: Callable[..., Any]) -> Callable[..., Any]:
     def call(group: dist.ProcessGroup, *arguments: object, **options: object) -> Any:
         if group is dist.group.WORLD:
             _calling_threads.add(threading.get_ident())
-        if report_call(method.__name__, arguments):
-            for observer in _thread.observers:
+        made = Call(method.__name__, group, list_tensors(arguments) if _readers else [])
+        with reporting_call(made) as is_of_script:
+            for observer in _thread.observers if is_of_script else ():
                 observer(group)
-        return method(group, *arguments, **options)
+            made.work = method(group, *arguments, **options)
+        return made.work
 
     return call
 

@@ -104,6 +104,16 @@ class Courier(ABC):
                 )
         return [parcel.data for parcel in parcels]
 
+    def wait_for_any(self, addresses: list[Address], timeout_s: float) -> Address:
+        """Return the first of these parcels that has arrived, and leave it for ``receive``."""
+        end_s = clock.read_s() + timeout_s
+        with self._changed:
+            while not (found := [one for one in self._arrived if one in addresses]):
+                if clock.read_s() >= end_s or all(self._has_ended(one.sender) for one in addresses):
+                    raise ComputeError(f"rank {self.rank} waits in recv(), but no rank has sent.")
+                self._changed.wait(min(end_s - clock.read_s(), threading.TIMEOUT_MAX))
+        return found[0]
+
     def _keep(self, parcel: Parcel) -> None:
         with self._changed:
             self._arrived[parcel.address] = parcel

@@ -9,8 +9,7 @@ call returns, also with ``async_op=True``. Only ``irecv`` leaves its work to ``w
 # Its methods have only the overloads that torch itself calls.
 # mypy: disable-error-code="override,assignment"
 
-import itertools
-from collections import defaultdict
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
@@ -37,7 +36,6 @@ BACKEND = "offbeat"
 DIRECT_BYTES = 2**16  # up to this size, a second latency would cost more than the further bytes
 OPERATIONS: dict[str, Callable[[Tensor, Tensor], Tensor]] = {
     "SUM": torch.add,
-    "AVG": torch.add,
     "PREMUL_SUM": torch.add,
     "PRODUCT": torch.mul,
     "MIN": torch.minimum,
@@ -46,6 +44,8 @@ OPERATIONS: dict[str, Callable[[Tensor, Tensor], Tensor]] = {
     "BOR": torch.bitwise_or,
     "BXOR": torch.bitwise_xor,
 }
+
+Finish = Callable[[timedelta | None], int]  # gets a timeout, and returns the sender
 
 
 def _encode(tensor: Tensor) -> Bytes:
@@ -70,26 +70,38 @@ def _decode(data: Bytes, like: Tensor) -> Tensor:
 def _combine(pieces: Sequence[Tensor], options: Any) -> Tensor:
     operation: Any = dist.ReduceOp(dist.ReduceOp.SUM) if options is None else options.reduceOp
     name = operation.op.name
+    if name == "AVG":  # the sum may not fit the type, and NCCL truncates the mean of integers
+        is_float = pieces[0].is_floating_point()
+        wide = torch.promote_types(pieces[0].dtype, torch.float32) if is_float else torch.int64
+        total = reduce(torch.add, (piece.to(wide) for piece in pieces))
+        return total.div(len(pieces), rounding_mode=None if is_float else "trunc").to(pieces[0])
     result = reduce(OPERATIONS[name], pieces)
     if name == "PREMUL_SUM":
         return result * torch.as_tensor(operation.__getstate__()[1]).cpu().reshape(())
-    return result / len(pieces) if name == "AVG" else result
+    return result
 
 
 class LinkWork(dist.Work):
     """The handle of a call with these ``results``, which ``finish`` has yet to complete."""
 
-    def __init__(self, results: Sequence[Any], finish: Callable[[], None] | None = None) -> None:
+    def __init__(self, results: Sequence[Any], finish: Finish | None = None) -> None:
         super().__init__()
         self._results = list(results)
         self._finish = finish
+        self._sender = -1
 
     def wait(self, timeout: timedelta | None = None) -> bool:
         """Complete the call."""
         finish, self._finish = self._finish, None
         if finish is not None:
-            finish()
+            self._sender = finish(timeout)
         return True
+
+    def source_rank(self) -> int:
+        """Return the member whose tensor ``recv`` has received."""
+        return self._sender
+
+    _source_rank = source_rank
 
     def is_completed(self) -> bool:
         """Complete the call, since a script that polls would otherwise never see it end."""
@@ -115,7 +127,7 @@ class LinkGroup(dist.ProcessGroup):
         ranks: The members' ranks in the run.
         series: A name that the group has on all members, and that no other group has.
         store: The keys of the group on this machine.
-        timeout: How long a call may wait.
+        timeout: How long a call may wait, unless it has its own limit.
 
     Attributes:
         machine_ranks: The ranks of this machine, which also have a real back end.
@@ -123,6 +135,8 @@ class LinkGroup(dist.ProcessGroup):
     """
 
     reduced_bytes: ClassVar[int] = 0
+    supports_coalescing = supports_shrinking = supports_splitting = False  # as its own back end
+    _device_types: Sequence[torch.device] = ()  # until torch has registered the group
 
     def __init__(
         self,
@@ -137,10 +151,10 @@ class LinkGroup(dist.ProcessGroup):
         self._ranks = ranks
         self._series = series
         self._store = store
-        self._timeout_s = timeout.total_seconds()
+        self.timeout = timeout
         self._members = range(len(ranks))
         self._own = ranks.index(courier.rank)
-        self._numbers: dict[object, Iterator[int]] = defaultdict(itertools.count)
+        self._numbers: Counter[object] = Counter()  # of the transfers so far, by series
         self._call = self._name = self._description = ""
         self.machine_ranks = list(courier.machine_ranks)
 
@@ -148,20 +162,30 @@ class LinkGroup(dist.ProcessGroup):
 
     @contextmanager
     def _calling(self, name: str, *tensors: Tensor) -> Iterator[None]:
-        is_of_script = collectives.report_call(name, tensors)
-        self._call = f"{name}({', '.join(sorted({str(one.dtype) for one in tensors}))})"
         self._courier.wait_for_turn()
-        with timing_collective(name, is_of_script), torch.no_grad():
-            yield
+        with collectives.reporting_call(collectives.Call(name, self, [*tensors])) as is_of_script:
+            self._call = f"{name}({', '.join(sorted({str(one.dtype) for one in tensors}))})"
+            with timing_collective(name, is_of_script), torch.no_grad():
+                yield
 
     def _exchange(self, sent: Mapping[int, Tensor], received: Mapping[int, Tensor]) -> None:
         """Send tensors to members, and overwrite others with what members send, both by index."""
         for target, value in zip(received.values(), self._transfer(sent, received), strict=True):
             target.copy_(value)
 
-    def _transfer(self, sent: Mapping[int, Tensor], like: Mapping[int, Tensor]) -> list[Tensor]:
+    def _find_limit_s(self, timeout: timedelta | None) -> float:
+        """Return a call's ``timeout``. Torch marks an unset one by a value that is not positive."""
+        return (timeout if timeout and timeout > timedelta(0) else self.timeout).total_seconds()
+
+    def _transfer(
+        self,
+        sent: Mapping[int, Tensor],
+        like: Mapping[int, Tensor],
+        timeout: timedelta | None = None,
+    ) -> list[Tensor]:
         """Like ``_exchange``, but return new tensors on the host."""
-        number, ranks, rank = next(self._numbers[None]), self._ranks, self._courier.rank
+        number, ranks, rank = self._numbers[None], self._ranks, self._courier.rank
+        self._numbers[None] += 1
         encoded = {id(tensor): tensor for member, tensor in sent.items() if member != self._own}
         data = {key: _encode(tensor) for key, tensor in encoded.items()}
         parcels = [
@@ -172,7 +196,7 @@ class LinkGroup(dist.ProcessGroup):
         senders = [member for member in like if member != self._own]
         awaited = [Address(self._series, number, ranks[member], rank) for member in senders]
         self._courier.send(Exchange(parcels, awaited), ranks)
-        arrived = self._courier.receive(awaited, self._call, self._timeout_s)
+        arrived = self._courier.receive(awaited, self._call, self._find_limit_s(timeout))
         by_sender = dict(zip(senders, arrived, strict=True))
         if self._own in like:
             by_sender[self._own] = _encode(sent[self._own])
@@ -243,6 +267,12 @@ class LinkGroup(dist.ProcessGroup):
                 self._exchange(self._for_all(tensor), dict(enumerate(by_member)))
         return LinkWork([tensor for by_member in outputs for tensor in by_member])
 
+    def allgather_coalesced(
+        self, outputs: list[list[Tensor]], inputs: list[Tensor], opts: Any = None
+    ) -> Any:
+        """Like ``allgather``, where each member has one list of ``outputs``."""
+        return self.allgather([list(one) for one in zip(*outputs, strict=True)], inputs)
+
     def all_gather_single_coalesced(
         self, outputs: list[Tensor], inputs: list[Tensor], opts: Any = None
     ) -> LinkWork:
@@ -260,6 +290,11 @@ class LinkGroup(dist.ProcessGroup):
         with self._calling("gather", *inputs):
             self._exchange({opts.rootRank: inputs[0]}, dict(enumerate(by_member)))
         return LinkWork(by_member)
+
+    def gather_single(self, output: Tensor, tensor: Tensor, opts: Any) -> LinkWork:
+        """Like ``gather``, into the parts of one tensor."""
+        self.gather([list(self._divide(output).values())], [tensor], opts)
+        return LinkWork([output])
 
     def scatter(self, outputs: list[Tensor], inputs: list[list[Tensor]], opts: Any) -> LinkWork:
         """Give each member its tensor of the root's."""
@@ -312,27 +347,31 @@ class LinkGroup(dist.ProcessGroup):
 
     def barrier(self, opts: Any = None) -> LinkWork:
         """Wait for all members."""
-        with self._calling("barrier"):
-            nothing = self._for_all(torch.empty(0, device="cpu"))
-            self._transfer(nothing, nothing)
+        self.monitored_barrier(getattr(opts, "timeout", opts))
         return LinkWork([])
 
-    def monitored_barrier(self, timeout: object = None, wait_all_ranks: bool = False) -> None:
+    def monitored_barrier(
+        self, timeout: timedelta | None = None, wait_all_ranks: bool = False
+    ) -> None:
         """Wait for all members. Like any call, it names one that does not come."""
-        self.barrier()
+        with self._calling("barrier"):
+            nothing = self._for_all(torch.empty(0, device="cpu"))
+            self._transfer(nothing, nothing, timeout)
 
     # Other names of these methods, in torch's compiled code or in its earlier versions.
     allreduce_coalesced = allreduce
     _allgather_base = all_gather_single
     allgather_into_tensor_coalesced = all_gather_single_coalesced
+    gather_into_tensor = gather_single
     _reduce_scatter_base = reduce_scatter_single
     reduce_scatter_tensor_coalesced = reduce_scatter_single_coalesced
     alltoall_base = all_to_all_single
 
     # -- Between two ranks -------------------------------------------------------------------------
 
-    def _address(self, sender: int, receiver: int, tag: int) -> Address:
-        number = next(self._numbers[sender, receiver, tag])
+    def _address(self, sender: int, receiver: int, tag: int, counts: bool = True) -> Address:
+        number = self._numbers[sender, receiver, tag]
+        self._numbers[sender, receiver, tag] += counts
         return Address(f"{self._series} {tag}", number, self._ranks[sender], self._ranks[receiver])
 
     def send(self, tensors: list[Tensor], member: int, tag: int) -> LinkWork:
@@ -344,21 +383,41 @@ class LinkGroup(dist.ProcessGroup):
 
     def recv(self, tensors: list[Tensor], member: int, tag: int) -> LinkWork:
         """Return the handle whose ``wait`` receives a tensor from a member."""
-        awaited = [self._address(member, self._own, tag)]
+        address = self._address(member, self._own, tag)
 
-        def finish() -> None:
+        def finish(timeout: timedelta | None) -> int:
             with self._calling("recv"):
-                self._courier.send(Exchange([], awaited), ())
-                (data,) = self._courier.receive(awaited, "recv()", self._timeout_s)
+                self._courier.send(Exchange([], [address]), ())
+                (data,) = self._courier.receive([address], "recv()", self._find_limit_s(timeout))
                 tensors[0].copy_(_decode(data, tensors[0]))
+            return member
 
         return LinkWork(tensors, finish)
 
     def recv_anysource(self, tensors: list[Tensor], tag: int) -> LinkWork:
-        """Raise an error, as NCCL does."""
-        raise ComputeError("recv(): under offbeat launch, it needs the sender. Pass src.")
+        """Return the handle whose ``wait`` receives a tensor from the member that sends first."""
+
+        def finish(timeout: timedelta | None) -> int:
+            others = (member for member in self._members if member != self._own)
+            awaited = [self._address(member, self._own, tag, counts=False) for member in others]
+            with self._calling("recv"):
+                first = self._courier.wait_for_any(awaited, self._find_limit_s(timeout))
+            self.recv(tensors, member := self._ranks.index(first.sender), tag).wait()
+            return member
+
+        return LinkWork(tensors, finish)
 
     # -- What torch asks of a group without a back end -------------------------------------------
+
+    def get_backend(self, device: torch.device) -> "LinkGroup":
+        """Return the group itself, which carries the tensors of all devices."""
+        return self
+
+    _get_backend = get_backend
+
+    def set_timeout(self, timeout: timedelta) -> None:
+        """Change how long a call may wait."""
+        self.timeout = timeout
 
     def getBackendName(self) -> str:
         """Return the name under which the group's creator is registered."""
