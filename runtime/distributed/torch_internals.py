@@ -4,7 +4,8 @@ import inspect
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
-from functools import cache, partial, wraps
+from functools import cache, partial, reduce, wraps
+from pkgutil import resolve_name
 from typing import Any
 
 import torch
@@ -16,6 +17,8 @@ from torch.nn.utils import clip_grad
 from torch.utils._pytree import tree_leaves, tree_map_only
 from torch.utils.data import DataLoader, dataloader
 from torch.utils.data._utils import signal_handling, worker
+
+from offbeat.core.errors import ConfigError
 
 _set_worker_signal_handlers = signal_handling._set_worker_signal_handlers
 _worker_loop = worker._worker_loop
@@ -141,6 +144,34 @@ def map_leaves[T](kind: type, function: Callable[[Any], object], tree: T) -> T:
 
 
 # -- The seams of an unchanged script --------------------------------------------------------------
+
+SEAMS = {
+    "torch.nn.parallel:DistributedDataParallel": (
+        "_pre_forward _post_forward _remove_autograd_hooks _update_process_group"
+    ),
+    "torch.utils.data.dataloader": "_BaseDataLoaderIter._reset",
+    "torch.distributed.distributed_c10d": "_new_process_group_helper _world.pg_backend_config",
+    "torch.autograd.graph": "Node._input_metadata",
+}
+WRAPPER_FIELDS = "_comm_hooks", "_delay_all_reduce_params", "_use_python_reducer"
+
+
+def check_seams() -> None:
+    """Raise ConfigError if torch lacks a private name that an unchanged script needs."""
+    missing = [
+        f"{owner.replace(':', '.')}.{name}"
+        for owner, names in SEAMS.items()
+        for name in names.split()
+        if reduce(lambda one, part: getattr(one, part, None), name.split("."), resolve_name(owner))
+        is None
+    ]
+    assigned = inspect.unwrap(DistributedDataParallel.__init__).__code__.co_names
+    missing += [f"DistributedDataParallel.{one}" for one in WRAPPER_FIELDS if one not in assigned]
+    if missing:
+        raise ConfigError(
+            f"torch {torch.__version__} lacks {', '.join(missing)}, which offbeat needs for an "
+            "unchanged script. Upgrade offbeat, or install an earlier torch."
+        )
 
 
 def wrap_attribute(owner: object, name: str, replacement: Callable[..., Any]) -> None:

@@ -31,6 +31,9 @@ def make_launch_settings(hosts: Hosts, name: str, processes: int, **given: Any) 
     if given.get("is_unchanged"):  # it needs all ranks, and has only its own checkpoints
         computers = [host.address for host in hosts.hosts for _ in range(host.slots)]
         given |= {"computers": computers, "min_replicas": len(nodes), "save_every_s": 0.0}
+        given["max_batch"] = next(
+            one.max_batch or 0 for one in hosts.hosts if one.name == node.host
+        )
     counts = [host.nproc_per_node or processes for host in hosts.hosts for _ in range(host.slots)]
     endpoints = [one.endpoint for one in nodes]
     settings = LaunchSettings(names, endpoints, counts, names.index(name), **defaults | given)

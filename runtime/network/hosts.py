@@ -118,6 +118,8 @@ class Host:
         streams: Parallel TCP connections to each of its nodes. Use 8 for a fast but distant host.
         nproc_per_node: The processes, one per GPU, in each of its nodes that runs a script with
             ``DistributedOptimizer``; by default the option of ``offbeat launch``.
+        max_batch: The most samples that ``--balance batch-size`` gives one of its ranks in a batch,
+            in place of the bound ``max_growth``.
     """
 
     name: Name
@@ -128,6 +130,7 @@ class Host:
     ssh: Annotated[str, AfterValidator(_remote)] | None = None
     streams: Annotated[int, Field(ge=1, le=MAX_STREAMS)] = 1
     nproc_per_node: Annotated[int, Field(ge=1, le=MAX_SLOTS)] | None = None
+    max_batch: Annotated[int, Field(ge=1)] | None = None
 
     @property
     def remote(self) -> str:

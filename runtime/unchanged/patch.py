@@ -31,6 +31,7 @@ from offbeat.runtime.distributed.peers.launch_settings import (
 from offbeat.runtime.distributed.place import before_wrapping
 from offbeat.runtime.distributed.settings import DEFAULT_LOCAL_STEPS, MethodArguments, Options
 from offbeat.runtime.distributed.torch_internals import (
+    check_seams,
     list_tensors,
     watch_loader_passes,
     wrap_attribute,
@@ -148,6 +149,7 @@ def _forward_to(method: Callable[..., Any]) -> Callable[..., Any]:
 
 @cache
 def _patch_torch() -> None:
+    check_seams()
     script = UnchangedScript
     wrap_attribute(DistributedDataParallel, "__init__", _create_wrapper)
     wrap_attribute(DistributedDataParallel, "register_comm_hook", _register_hook)

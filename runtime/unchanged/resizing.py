@@ -56,11 +56,15 @@ class Offer(NamedTuple):
 class BatchResizer:
     """Plans the sizes of this rank's batches, which grow by at most the factor ``max_growth``.
 
+    A ``max_batch`` other than 0 is this rank's limit in place of that factor.
+
     Attributes:
         has_resized: Whether any rank has had, or is about to have, a batch of another size.
     """
 
-    def __init__(self, max_growth: float) -> None:
+    def __init__(self, max_growth: float, max_batch: int) -> None:
+        self._max_batch = max_batch
+        self._max_batches: list[int] = []  # of all ranks
         self._max_growth = max_growth
         self._balancer = Balancer(Balance(None, None), 1, 1)
         self._seconds = self._errors = np.zeros(0)  # of all ranks, for one sample
@@ -105,9 +109,11 @@ class BatchResizer:
         """Raise ConfigError on all ranks, unless the pass that they agree on can be resized."""
         current, self._model = epochs.agreed, model
         samples = current and find_length(current.loader.dataset)
-        obstacles, lengths, modes = zip(
-            *gather_from_all((obstacle, samples, self._is_training_at_start)), strict=True
-        )
+        if current and 0 < self._max_batch < (current.batch_size or 0):
+            obstacle = f"a host's max_batch of {self._max_batch} is below the script's batch size"
+        own = obstacle, samples, self._is_training_at_start, self._max_batch
+        obstacles, lengths, modes, max_batches = zip(*gather_from_all(own), strict=True)
+        self._max_batches = list(max_batches)
         obstacle = next(filter(None, obstacles), epochs.obstacle)
         if obstacle or len(set(lengths)) > 1:
             raise make_resize_refusal(obstacle or "the ranks have different data sets")
@@ -164,9 +170,8 @@ class BatchResizer:
     def _divide(self, size: int, current: Sequence[int]) -> list[int]:
         """Return the ranks' sizes in place of ``size``, preferring the ``current`` ones."""
         unit = 2 if size % 2 == 0 and size > 2 else 1  # mixup needs even batches
-        most = math.floor(self._max_growth * (size // unit))
-        if most == size // unit:
-            return [size] * len(self._seconds)
+        grown = math.floor(self._max_growth * (size // unit))
+        most = [limit // unit or grown for limit in self._max_batches]
         before = [own // unit for own in current]
         counts = divide_step(unit * self._seconds, self._errors, size // unit, before, most)
         sizes = [unit * count for count in counts]
@@ -198,7 +203,7 @@ class BatchResizer:
             reason = "all ranks wait, as for slow links. Use a compressor"
         elif self._seconds.max() > MIN_SLOWDOWN * self._seconds.min():
             reason = (
-                f"batches of {size} samples cannot grow within max_growth={self._max_growth:g}, or "
+                f"batches of {size} samples cannot grow within max_growth and max_batch, or "
                 "the loader has drawn them before they could be planned"
             )
         else:
@@ -222,7 +227,8 @@ class BatchResizer:
                 error.add_note(
                     f"offbeat: balance has raised this rank's batch from {size} to "
                     f"{self._sizes[dist.get_rank()]} samples. Limit that with the balance "
-                    '"batch-size(max_growth=1.2)", or accumulate smaller batches.'
+                    '"batch-size(max_growth=1.2)" or with max_batch in the host file, or '
+                    "accumulate smaller batches."
                 )
             show_error(kind, error, traceback)
 

@@ -9,6 +9,7 @@ import atexit
 import math
 import os
 import sys
+import weakref
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from enum import Enum, auto
@@ -24,7 +25,7 @@ from offbeat.core import clock
 from offbeat.core.errors import ConfigError
 from offbeat.core.logs import log
 from offbeat.runtime.distributed.comm.collectives import read_calls, unobserved
-from offbeat.runtime.distributed.model.optimizer_set import has_gradient
+from offbeat.runtime.distributed.model.optimizer_set import has_gradient, list_parameter_ids
 from offbeat.runtime.distributed.reporting.first_step import StepSize, announce
 from offbeat.runtime.distributed.torch_internals import call_after_backward, list_tensors
 from offbeat.runtime.emulation.batches import BatchPacer
@@ -59,7 +60,8 @@ class UnchangedScript:
         self.takeover = takeover
         growth = takeover.choice.max_growth
         self.loaders = LoaderWatch()
-        self._resizer = None if growth is None else BatchResizer(growth)
+        max_batch = takeover.launch.max_batch if takeover.launch else 0
+        self._resizer = None if growth is None else BatchResizer(growth, max_batch)
         if self._resizer is not None:
             self.loaders.on_pass = self._resizer.begin_pass
         self._epochs = EpochEnds()
@@ -69,7 +71,9 @@ class UnchangedScript:
         self._began_s = self._computed_s = 0.0  # of the current batch, without its waits
         self._fetches = 0  # of all loaders, when that batch got its size
         self._is_in_forward = False
-        self._is_unsynced = False  # whether the last batch was within no_sync()
+        # Whether each wrapper's last batch was outside no_sync(), and the wrappers of this batch.
+        self._is_synced = weakref.WeakKeyDictionary[DistributedDataParallel, bool]()
+        self._in_batch = weakref.WeakSet[DistributedDataParallel]()
         self._awaits_backward = False  # after a forward pass that has begun no batch
         self._trains_in_eval_mode = False
         self._is_busy = False  # in a backward pass, a step or offbeat's own code
@@ -126,16 +130,17 @@ class UnchangedScript:
             self._phase = Phase.BETWEEN_STEPS
         if self._phase is Phase.IN_BATCH:
             self._training.model.require_backward_grad_sync |= wrapper.require_backward_grad_sync
-            self._is_unsynced &= not wrapper.require_backward_grad_sync
             if self.loaders.fetches != self._fetches:  # the last forward pass had no backward pass
                 self._use_batch(seen_size)
         elif any(p.requires_grad for p in wrapper.parameters()):
             # A script may evaluate without no_grad(), and on one rank alone.
             if wrapper.module.training or self._trains_in_eval_mode:
                 self._begin_batch(wrapper.require_backward_grad_sync, seen_size)
-                self._is_unsynced = not wrapper.require_backward_grad_sync
             else:
                 self._awaits_backward = True
+        was_synced = wrapper in self._in_batch and self._is_synced[wrapper]
+        self._is_synced[wrapper] = was_synced or wrapper.require_backward_grad_sync
+        self._in_batch.add(wrapper)
         return prepared
 
     def after_forward[T](self, finish: Callable[..., T], wrapper: object, output: object) -> T:
@@ -157,7 +162,7 @@ class UnchangedScript:
     def _begin_batch(self, is_averaged: bool, seen_size: int | None = None) -> None:
         if self._phase is Phase.BETWEEN_STEPS:
             self._begin_step()
-        self._phase, self._awaits_backward, self._is_unsynced = Phase.IN_BATCH, False, False
+        self._phase, self._awaits_backward = Phase.IN_BATCH, False
         self._batches += 1
         self._training.model.require_backward_grad_sync = is_averaged
         self._use_batch(seen_size)
@@ -224,6 +229,7 @@ class UnchangedScript:
         if self._resizer is not None:
             self._resizer.add_wait(max(clock.read_s() - self._computed_s, 0.0))
         self._phase, training = Phase.AFTER_BACKWARD, self._training
+        self._in_batch.clear()
         training.end_backward()
         if ends_batch and not isinstance(training.pacer, BatchPacer | None):
             training.pacer.end_share()
@@ -380,8 +386,8 @@ class UnchangedScript:
 
     def _take_step(self, step: Callable[[Optimizer, StepSize], bool], optimizer: Optimizer) -> None:
         self._step_calls += 1
-        if self._is_unsynced and step == self._training.step:
-            self.takeover.refuse("the script steps on a gradient that no_sync() has kept local")
+        if step == self._training.step:
+            self._check_synced(optimizer)
         current = self.loaders.training
         size = StepSize(self._batches, None if current is None else current.batch_size)
         with self._being_busy(), unobserved():
@@ -390,6 +396,12 @@ class UnchangedScript:
             if step(optimizer, size):
                 self._phase = Phase.BETWEEN_STEPS
                 self._end_step()
+
+    def _check_synced(self, optimizer: Optimizer) -> None:
+        local = [wrapper for wrapper, is_synced in self._is_synced.items() if not is_synced]
+        own = list_parameter_ids(optimizer) if local else set()
+        if any(p.grad is not None and id(p) in own for one in local for p in one.parameters()):
+            self.takeover.refuse("the script steps on a gradient that no_sync() has kept local")
 
     def _end_step(self) -> None:
         training, records, epochs = self._training, self.takeover.records, self._epochs

@@ -27,7 +27,11 @@ MIN_GAIN_S = 0.01  # the operating system often delays a step by less
 
 
 def divide_step(
-    seconds: NDArray, errors: NDArray, accumulate: int, current: Sequence[int] = (), most: int = 0
+    seconds: NDArray,
+    errors: NDArray,
+    accumulate: int,
+    current: Sequence[int] = (),
+    most: Sequence[int] = (),
 ) -> list[int]:
     """Return each worker's micro-batches in a step that has ``accumulate`` for each on average.
 
@@ -44,20 +48,24 @@ def divide_step(
         errors: The relative standard errors of those times, ``[n]``.
         accumulate: The micro-batches of each worker under DistributedDataParallel.
         current: The result for the step before.
-        most: The largest count, if it is not 0. It must be above ``accumulate``.
+        most: Each worker's largest count, if they have limits. None is below ``accumulate``.
     """
     equal = [accumulate] * len(seconds)
     if not (seconds > 0).all():
         return equal
     times = seconds.tolist()
     counts = [1] * len(times)
-    next_ends = [(2 * time_s, worker) for worker, time_s in enumerate(times)]
+
+    def find_next_end_s(worker: int) -> float:
+        is_full = most and counts[worker] >= most[worker]
+        return math.inf if is_full else (counts[worker] + 1) * times[worker]
+
+    next_ends = [(find_next_end_s(worker), worker) for worker in range(len(times))]
     heapq.heapify(next_ends)
     for _ in range(sum(equal) - len(counts)):
         worker = next_ends[0][1]
         counts[worker] += 1
-        next_end_s = math.inf if counts[worker] == most else (counts[worker] + 1) * times[worker]
-        heapq.heapreplace(next_ends, (next_end_s, worker))
+        heapq.heapreplace(next_ends, (find_next_end_s(worker), worker))
     acceptable_s = find_step_s(seconds, counts) * (1 + find_tolerance(errors)) + MIN_GAIN_S
     for preferred in equal, list(current):
         if sum(preferred) == sum(equal) and find_step_s(seconds, preferred) <= acceptable_s:

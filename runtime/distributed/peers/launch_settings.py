@@ -68,6 +68,7 @@ class LaunchSettings(msgspec.Struct, frozen=True):
     is_unchanged: bool = False
     metric: list[str] = []  # the texts after which its first rank prints an evaluation
     computers: list[str] = []  # the address of each machine's host
+    max_batch: int = 0  # the largest batch of each of this machine's ranks, if it is not 0
     maps_devices: bool = False  # whether CUDA stands for the devices that this computer has
 
     @property
