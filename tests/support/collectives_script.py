@@ -2,6 +2,7 @@
 
 import os
 import sys
+from datetime import timedelta
 from pathlib import Path
 
 import torch
@@ -56,6 +57,16 @@ def make_calls(group):
         dist.send(draw(4), members[(rank + 1) % size], group, tag=3)
         receiving.wait()
         yield tensor
+        for member in members[1:]:  # the first member receives from any
+            if dist.get_rank() == member:
+                dist.send(draw(2), members[0], group)
+            if rank == 0:
+                yield dist.recv(tensor := draw(2), group=group), tensor
+            dist.barrier(group)
+    outputs = [[draw(2), draw(3)] for _ in members]
+    dist.all_gather_coalesced(outputs, [draw(2), draw(3)], group)
+    yield outputs
+    dist.monitored_barrier(group, timedelta(minutes=5))
     dist.barrier(group)
 
 

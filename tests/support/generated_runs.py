@@ -36,7 +36,7 @@ METHODS = {  # and how often each is drawn
 }
 # The relative error of a mean gradient of these tiny tensors, which share no blocks.
 GRADIENT_ERRORS = {"allreduce(compressor=int4)": 0.3, "allreduce(compressor=rotated2)": 1.2}
-BALANCED_SHARE, LAUNCHED_SHARE = 0.45, 0.04
+BALANCED_SHARE, LAUNCHED_SHARE = 0.45, 0.08
 APPROXIMATE_LAYERS = "batch_norm", "dropout", "counter"  # a sample's rank or batch matters
 SLOWDOWN = 3  # of the last rank
 LIMIT_S = 120
@@ -219,7 +219,10 @@ def check_case(case, reference=None):
     if fault := compare_runs(case, run, reference):
         return Outcome(fault)
     if run.has_ended:
-        return Outcome()
+        own, plain = (sum(one.ranks[-1]["size"]) for one in (run, reference))
+        return Outcome(
+            "the straggler has kept its batches" * bool(case.is_balanced and own >= plain)
+        )
     pattern = r"because (.*?)\. (Use ddp|Leave balance out)"
     if not (found := re.search(pattern, run.output)) or "AssertionError" in run.output:
         return Outcome(f"it hangs, or fails without a refusal:\n{describe_errors(run.output)}")

@@ -29,7 +29,10 @@ HABITS = {
     "average": [None, "tensors", "module", "wrapper"],
     "wrappers": ["one", "two", "rewrapped", "copied", "bucket_view", "static"],
     "retry": [None, "new_model", "same_model", "rollback", "trial_step"],
-    "collective": [None, "barrier", "loss", "counts", "hits", "statistic", "broadcast", "objects"],
+    "collective": [
+        *(None, "barrier", "loss", "counts", "hits", "statistic", "broadcast", "objects"),
+        *("monitored", "ring"),
+    ],
     "point": ["before_forward", "before_backward", "before_step", "after_step"],
     "evaluation": [None, "no_grad", "with_grad", "first_rank", "training_mode", "loader"],
     "sampler": ["distributed", "drop_last", "ordered", "tasks", "saving", "none"],
@@ -117,6 +120,14 @@ COLLECTIVES = {
     "statistic": """
         dist.all_reduce(total := x.sum(0))
         centre = 0.5 * centre + 0.5 * total / (len(x) * world)
+    """,
+    "monitored": "dist.monitored_barrier()",
+    "ring": """
+        sent = dist.P2POp(dist.isend, torch.tensor([step + rank]), (rank + 1) % world)
+        received = dist.P2POp(dist.irecv, torch.tensor([0]), (rank - 1) % world)
+        for work in dist.batch_isend_irecv([sent, received]):
+            work.wait()
+        log("count", [received.tensor])
     """,
     "broadcast": "dist.broadcast(torch.tensor([step]), 0)",
     "objects": "dist.all_gather_object([None] * world, y.tolist())",
@@ -242,7 +253,7 @@ class Script:
         source = "model" if self.average == "wrapper" else "net"
         return block(
             "def SGD(parameters):\n    return torch.optim.SGD(parameters, 0.03, momentum=0.5)",
-            "def evaluate(module):\n    log('evaluation', [F.cross_entropy(module(X[500:]), Y[500:])])",
+            "def evaluate(one):\n    log('evaluation', [F.cross_entropy(one(X[500:]), Y[500:])])",
             "def build():",
         ) + block(
             "global net, model, wrappers, optimizers, schedulers, average",
@@ -288,6 +299,7 @@ class Script:
         inputs = "x - centre" if self.collective == "statistic" else "x"
         task = ".roll(int(TASKS[x[0, 0].item()]), 1)" * (self.sampler == "tasks")
         return block(
+            "log('size', [torch.tensor(len(y))])",
             self._at("before_forward"),
             masks and "mask = x[:, 1] > -1",
             self.loss in count and f"dist.all_reduce(count := {count[self.loss]})",
@@ -337,7 +349,8 @@ class Script:
             self.sampler == "saving" and not self.loader
             and "log('count', [torch.tensor(sampler.position)])",
             self.evaluation
-            and "if step % 3 == 0:\n" + block(EVALUATIONS[self.evaluation], "model.train()", depth=1),
+            and "if step % 3 == 0:\n"
+            + block(EVALUATIONS[self.evaluation], "model.train()", depth=1),
             self.retry == "rollback"
             and """
             if step == 1:

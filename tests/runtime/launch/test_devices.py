@@ -465,3 +465,40 @@ def test_an_example_ends_at_the_weights_that_it_has_on_the_cpu(
     found, notices = train_example(name, tmp_path / "mapped", runner, script)
     assert_close(found, expected)
     assert notices == has_trainer  # the other two never touch CUDA
+
+
+def move_tensors(rank):
+    model, pixels = nn.Linear(2, 1).cuda(), torch.ones(4)
+    moves = [lambda x: x.cpu(), lambda x: x.to("cpu"), lambda x: x.to(torch.device("cpu"))]
+    copies = [move(model.state_dict()["bias"]) for move in moves]
+    before = model.bias.item()
+    model.bias.data += 1
+    for moved in pixels[:2].cuda(), pixels.to(rank), torch.as_tensor(pixels, device="cuda"):
+        moved *= 2
+    on_gpu = torch.ones(1, device="cuda")
+    are_kept = [model.bias.cuda() is model.bias, on_gpu.to("cuda") is on_gpu]
+    are_kept += [pixels.to(model.bias.device) is pixels, copies[0].cpu() is copies[0]]
+    return [one.item() == before for one in copies], pixels.tolist(), are_kept
+
+
+def test_a_move_between_the_gpu_and_the_cpu_copies(run):
+    assert run(move_tensors)[0] == ([True] * 3, [1] * 4, [True] * 4)
+
+
+def draw_numbers(rank):
+    torch.manual_seed(0)
+    torch.cuda.manual_seed(10 + rank)
+    inputs = torch.ones(64, device="cuda", requires_grad=True)
+    dropped = checkpoint(nn.Dropout(), inputs, use_reentrant=False)
+    dropped.sum().backward()
+    assert torch.equal(inputs.grad, dropped)  # the second forward pass has had the same numbers
+    own = [torch.randn(3, device="cuda"), torch.rand_like(inputs), dropped.detach()]
+    common = [torch.randn(3), nn.Linear(2, 2).weight.detach(), torch.randperm(9)]
+    torch.manual_seed(0)
+    return own, [*common, torch.randn(3, device="cuda")]
+
+
+def test_a_gpus_seed_gives_each_rank_its_own_numbers_only_there(run):
+    (own, common), (others_own, others_common) = run(draw_numbers)
+    assert not any(map(torch.equal, own, others_own, strict=True))
+    assert all(map(torch.equal, common, others_common, strict=True))

@@ -20,7 +20,7 @@ def assert_same_steps(run, reference):
     "habits",
     [
         "workers=2 epochs=5 clip",
-        "own_sampler workers=1 rank_zero_alone log_loss",
+        "workers=1 rank_zero_alone log_loss",
         "read_ahead accumulate=3 sgd",
         "by_length two_forwards two_optimizers",
         "scaler overflow clip",
@@ -90,6 +90,7 @@ def test_a_core_method_trains_on_resized_batches(tmp_path, method):
     [
         ("no_loader", "do not come from a DataLoader"),
         ("features", "exchanges features within a batch"),
+        ("own_sampler", "StridedSampler may group its samples, or save its position"),
         ("own_data", "each rank reads its whole data set"),
         ("sync_batch_norm", "the model has SyncBatchNorm"),
     ],

@@ -1,0 +1,56 @@
+"""Generated scripts get DDP's result, or a refusal whose remedy does."""
+
+import json
+import random
+import subprocess
+import sys
+
+import generated_runs
+import pytest
+from generated_runs import Case, Run, compare_runs
+from numpy import array
+
+
+def check_seeds(first, count):
+    """Return the totals. The ranks are forks of a new process, and a failure shows its script."""
+    words = [sys.executable, generated_runs.__file__, str(first), str(count)]
+    done = subprocess.run(words, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+    totals = json.loads(done.stdout.splitlines()[-1])
+    assert totals.get("invalid", 0) <= count / 20
+    return totals
+
+
+def test_fixed_seeds():
+    totals = check_seeds(0, 40)
+    assert totals["refused with balance"] < totals["with balance"]
+
+
+@pytest.mark.wide
+def test_some_scripts_on_this_torch():
+    assert check_seeds(40, 10)["without balance"]
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("count", [pytest.param(5, marks=pytest.mark.smoke), 500])
+def test_new_seeds(count):
+    totals = check_seeds(random.SystemRandom().randrange(10**9), count)
+    assert totals["refused without balance"] <= max(0.05 * totals["without balance"], 1)
+
+
+@pytest.mark.parametrize(
+    ("method", "weights", "fault"),
+    [
+        ("allreduce", ([1.0], [1.0]), ""),
+        ("allreduce", ([1.001], [1.001]), "weights 0 of rank 0 differs from DDP's by 0.001"),
+        ("allreduce(compressor=int4)", ([1.1], [1.1]), ""),
+        ("allreduce(compressor=int4)", ([1.1], [1.2]), "the weights of rank 1 differ"),
+    ],
+)
+def test_the_comparison_finds_a_wrong_step(method, weights, fault):
+    def make_run(values):
+        return Run([{"start": [array([0.0])], "weights": [array(one)]} for one in values], "")
+
+    found = compare_runs(Case({}, method), make_run(weights), make_run([[1.0], [1.0]]))
+    assert found.startswith(fault)
+    assert bool(found) == bool(fault)
