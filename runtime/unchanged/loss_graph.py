@@ -8,6 +8,7 @@ form share their path.
 
 import math
 from collections.abc import Iterator, Sequence
+from itertools import zip_longest
 from typing import Any, NamedTuple
 
 import torch
@@ -18,6 +19,8 @@ from torch.autograd.graph import get_gradient_edge
 from offbeat.runtime.distributed.torch_internals import count_node_inputs, get_node_input
 
 Path = tuple[str, ...]
+# A path, a node and the index of its input, the node of that and its slot there, and the gradient.
+Edge = tuple[Path, Any, int, Any, int, Tensor | None]
 
 LINEAR = {
     *("Add", "Alias", "Cat", "Clone", "Div", "Expand", "Gather", "Index", "IndexSelect"),
@@ -79,8 +82,8 @@ class LossGraph:
         self.points: dict[Path, Point] = {}
         self.precision = 1e-4
         self.has_learned_factor = False
-        pending: list[tuple[Path, Any, int, Any, int, Tensor | None]] = []
-        for root, gradient in zip(roots, gradients or [None] * len(roots), strict=True):
+        pending: list[Edge] = []
+        for root, gradient in zip_longest(roots, gradients or ()):
             if root.requires_grad:
                 node, slot, *_ = get_gradient_edge(root)
                 pending.append(((), None, 0, node, slot, gradient))
@@ -93,7 +96,7 @@ class LossGraph:
 
     def _visit(
         self, path: Path, parent: Any, index: int, node: Any, slot: int, gradient: Tensor | None
-    ) -> Iterator[tuple[Path, Any, int, Any, int, Tensor | None]]:
+    ) -> Iterator[Edge]:
         """Record an edge, and yield those that follow it."""
         name, (shape, dtype) = _read_name(node), get_node_input(node, slot)
         inputs = [(number, *edge) for number, edge in enumerate(node.next_functions) if edge[0]]
@@ -101,7 +104,8 @@ class LossGraph:
             gradient = gradient.sum_to_size(shape).to(dtype)
         if name == DDP_SINK or node.metadata.get(IS_LOSS_SCALE):
             index = slot if name == DDP_SINK else 0
-            yield path, node, index, *node.next_functions[index], gradient
+            following, its_slot = node.next_functions[index]
+            yield path, node, index, following, its_slot, gradient
             return
         reduction = REDUCED_LOSSES.get(getattr(node, "_saved_reduction", 0))
         if name != "Add":
@@ -117,7 +121,7 @@ class LossGraph:
             self.has_learned_factor |= is_product
             results = _call_node(node, slot, gradient)
             for number, following, its_slot in inputs:
-                yield path, node, number, following, its_slot, results and results[number]
+                yield path, node, number, following, its_slot, results[number] if results else None
 
     def _add_point(self, path: Path, gradient: Tensor | None) -> None:
         if gradient is not None:

@@ -219,7 +219,7 @@ def _scale_loss(scale: Any, scaler: object, outputs: Any) -> Any:
     scaled = scale(scaler, outputs)
     for tensor in () if scaled is outputs else list_tensors(scaled):
         if tensor.grad_fn is not None:  # with their own models, ranks have their own scales
-            tensor.grad_fn.metadata[IS_LOSS_SCALE] = True
+            tensor.grad_fn.metadata[IS_LOSS_SCALE] = True  # type: ignore[index]
     return scaled
 
 

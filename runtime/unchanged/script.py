@@ -6,40 +6,33 @@ So several forward passes before one backward pass are one batch, also through s
 """
 
 import atexit
-import math
 import os
 import sys
 import weakref
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from enum import Enum, auto
 from typing import Any
 
 import torch
 import torch.distributed as dist
-from torch import Tensor
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
-from offbeat.core import clock
 from offbeat.core.errors import ConfigError
 from offbeat.core.logs import log
-from offbeat.runtime.distributed.comm.collectives import read_calls, unobserved
+from offbeat.runtime.distributed.comm.collectives import unobserved
 from offbeat.runtime.distributed.model.optimizer_set import has_gradient, list_parameter_ids
 from offbeat.runtime.distributed.reporting.first_step import StepSize, announce
-from offbeat.runtime.distributed.torch_internals import call_after_backward, list_tensors
+from offbeat.runtime.distributed.torch_internals import list_tensors
 from offbeat.runtime.emulation.batches import BatchPacer
+from offbeat.runtime.unchanged.batches import ScriptBatches
 from offbeat.runtime.unchanged.epochs import EpochEnds
-from offbeat.runtime.unchanged.loaders import LoaderWatch
-from offbeat.runtime.unchanged.loss_weights import LossWeights
 from offbeat.runtime.unchanged.resize_checks import (
-    find_resize_obstacle,
     is_partition,
     is_shuffled_among_ranks,
-    make_resize_refusal,
 )
 from offbeat.runtime.unchanged.resizing import BatchResizer
-from offbeat.runtime.unchanged.script_calls import ScriptCalls, wait_for_gpu
 from offbeat.runtime.unchanged.takeover import NO_WRAPPER, Takeover
 from offbeat.runtime.unchanged.training import Training
 
@@ -58,18 +51,15 @@ class UnchangedScript:
 
     def __init__(self, takeover: Takeover) -> None:
         self.takeover = takeover
-        growth = takeover.choice.max_growth
-        self.loaders = LoaderWatch()
-        max_batch = takeover.launch.max_batch if takeover.launch else 0
-        self._resizer = None if growth is None else BatchResizer(growth, max_batch)
-        if self._resizer is not None:
-            self.loaders.on_pass = self._resizer.begin_pass
+        growth, launch = takeover.choice.max_growth, takeover.launch
+        resizer = (
+            None if growth is None else BatchResizer(growth, launch.max_batch if launch else 0)
+        )
+        self._batches = ScriptBatches(resizer)
+        self.loaders = self._batches.loaders
         self._epochs = EpochEnds()
         self._phase = Phase.BETWEEN_STEPS
         self._steps = self._step_calls = 0
-        self._batches = 0  # of the current step
-        self._began_s = self._computed_s = 0.0  # of the current batch, without its waits
-        self._fetches = 0  # of all loaders, when that batch got its size
         self._is_in_forward = False
         # Whether each wrapper's last batch was outside no_sync(), and the wrappers of this batch.
         self._is_synced = weakref.WeakKeyDictionary[DistributedDataParallel, bool]()
@@ -78,9 +68,6 @@ class UnchangedScript:
         self._trains_in_eval_mode = False
         self._is_busy = False  # in a backward pass, a step or offbeat's own code
         self._is_in_backward = False
-        self._loss = LossWeights()
-        self._calls = ScriptCalls(self._resizer is not None, self._note_wait)
-        read_calls(self._calls.reading)
         self.has_backward = False
 
     @property
@@ -130,8 +117,7 @@ class UnchangedScript:
             self._phase = Phase.BETWEEN_STEPS
         if self._phase is Phase.IN_BATCH:
             self._training.model.require_backward_grad_sync |= wrapper.require_backward_grad_sync
-            if self.loaders.fetches != self._fetches:  # the last forward pass had no backward pass
-                self._use_batch(seen_size)
+            self._batches.continue_batch(seen_size)
         elif any(p.requires_grad for p in wrapper.parameters()):
             # A script may evaluate without no_grad(), and on one rank alone.
             if wrapper.module.training or self._trains_in_eval_mode:
@@ -154,50 +140,18 @@ class UnchangedScript:
                 self.takeover.open_training(self._steps)
                 self._epochs = EpochEnds()
             self._training.begin_step()
-            self._calls.begin_step(self._training.model)
-            if not self._batches:  # after the training's own handlers, so that it runs before them
+            if (
+                not self._batches.count
+            ):  # after the training's handlers, so that it runs before them
                 atexit.register(self.close_unless_failing)
-        self._batches = 0
+        self._batches.begin_step(self._training.model)
 
     def _begin_batch(self, is_averaged: bool, seen_size: int | None = None) -> None:
         if self._phase is Phase.BETWEEN_STEPS:
             self._begin_step()
         self._phase, self._awaits_backward = Phase.IN_BATCH, False
-        self._batches += 1
         self._training.model.require_backward_grad_sync = is_averaged
-        self._use_batch(seen_size)
-        current, size_share = self.loaders.training, 1.0
-        if current is not None and current.size is not None:
-            size_share = current.size.samples / (current.batch_size or 1)
-        self._calls.is_timed = True
-        if (pacer := self._training.pacer) is not None:
-            if isinstance(pacer, BatchPacer):
-                pacer.batch_share = size_share
-            pacer.begin_fetching()
-        self._began_s = clock.read_s()
-        if pacer is not None:
-            pacer.begin_share(1)
-
-    def _use_batch(self, seen_size: int | None) -> None:
-        self.loaders.use_batch(seen_size)
-        self._fetches, current = self.loaders.fetches, self.loaders.training
-        if current is not None and not self._steps:
-            self._calls.first_size = current.batch_size
-        if current is not None and current.size is not None and self._has_resized:
-            self._calls.size = current.size.samples
-
-    @property
-    def _has_resized(self) -> bool:
-        return self._resizer is not None and self._resizer.has_resized
-
-    def _note_wait(self, seconds: float) -> None:
-        """Leave a wait for other ranks out of the time of the current batch."""
-        self._began_s += seconds
-        if self._resizer is not None:
-            self._resizer.add_wait(seconds)
-        pacer = self.takeover.training and self._training.pacer
-        if self._calls.is_timed and isinstance(pacer, BatchPacer):
-            pacer.add_wait(seconds)
+        self._batches.begin_batch(self._training, seen_size)
 
     def run_backward(
         self,
@@ -214,20 +168,15 @@ class UnchangedScript:
         if self._is_busy or self._phase is Phase.BETWEEN_STEPS:
             return backward(tensors, grad_tensors, *more, **named)
         roots, ends_batch = list_tensors(tensors), self._phase is Phase.IN_BATCH
-        if not self._steps:
-            self._loss.inspect(roots)
-        with ExitStack() as stack, self._being_busy():
-            grad_tensors = self._weigh_loss(roots, grad_tensors, stack)
-            if ends_batch and roots and roots[0].requires_grad:
-                # This callback is the first in the queue, so it comes before any wait for a mean.
-                stack.enter_context(
-                    roots[0].register_hook(lambda _: call_after_backward(self._end_computation))
-                )
-            self._is_in_backward, self._computed_s = True, math.inf
-            stack.callback(setattr, self, "_is_in_backward", False)
-            backward(tensors, grad_tensors, *more, **named)
-        if self._resizer is not None:
-            self._resizer.add_wait(max(clock.read_s() - self._computed_s, 0.0))
+        with (
+            self._being_busy(),
+            self._batches.going_backward(roots, grad_tensors, ends_batch) as own,
+        ):
+            self._is_in_backward = True
+            try:
+                backward(tensors, own, *more, **named)
+            finally:
+                self._is_in_backward = False
         self._phase, training = Phase.AFTER_BACKWARD, self._training
         self._in_batch.clear()
         training.end_backward()
@@ -237,24 +186,6 @@ class UnchangedScript:
         if updates_by_hand and training.model.require_backward_grad_sync:
             self._take_step(training.step, _NO_OPTIMIZER)
         return None
-
-    def _weigh_loss(self, roots: list[Tensor], given: Any, stack: ExitStack) -> Any:
-        """Return the gradients of the ``roots``. The ``stack`` holds the hooks that they need."""
-        current = self.loaders.training
-        if not self._has_resized or current is None or current.size is None:
-            return given
-        if self._calls.obstacle:
-            raise make_resize_refusal(self._calls.obstacle)
-        gradients = list_tensors(given) or [torch.ones_like(root) for root in roots]
-        if not self._loss.is_due:
-            return stack.enter_context(self._loss.weighting(roots, gradients, current.size))
-        wait_for_gpu()
-        if isinstance(pacer := self._training.pacer, BatchPacer):
-            pacer.wait_for_turn()
-        began_s = clock.read_s()
-        gradients = stack.enter_context(self._loss.weighting(roots, gradients, current.size))
-        self._note_wait(clock.read_s() - began_s)
-        return gradients
 
     def _begin_late_batch(self) -> None:
         """Begin the batch of a backward pass that no forward pass has announced, if it has one."""
@@ -266,19 +197,6 @@ class UnchangedScript:
         is_sharded = self.takeover.is_ddp and not self.takeover.has_wrappers
         if is_of_model or (is_sharded and dist.is_initialized()):
             self._begin_batch(is_averaged=True)
-
-    def _end_computation(self) -> None:
-        pacer, current = self._training.pacer, self.loaders.training
-        if isinstance(pacer, BatchPacer):
-            pacer.finish_batch()
-        self._calls.is_timed = False
-        if self._resizer is None or current is None or current.size is None:
-            return
-        wait_for_gpu()
-        self._computed_s = clock.read_s()
-        fetch_s = 0.0 if clock.is_emulated() else current.fetch_s
-        if not self._loss.is_eager:
-            self._resizer.add_time(self._computed_s - self._began_s + fetch_s, current.size.samples)
 
     # -- Steps -------------------------------------------------------------------------------------
 
@@ -389,7 +307,7 @@ class UnchangedScript:
         if step == self._training.step:
             self._check_synced(optimizer)
         current = self.loaders.training
-        size = StepSize(self._batches, None if current is None else current.batch_size)
+        size = StepSize(self._batches.count, None if current is None else current.batch_size)
         with self._being_busy(), unobserved():
             self._phase = Phase.BETWEEN_OPTIMIZERS
             self._training.note_data(is_shuffled_among_ranks(current))
@@ -411,31 +329,19 @@ class UnchangedScript:
         training.end_step()
         is_timed = self.takeover.launch is not None and self.takeover.launch.is_calibrated
         takes_means = training.has_own_buffers and not is_timed
-        if takes_means or self._resizer is not None:
-            is_new_pass = epochs.follow_step(self.loaders.training)
-            if self._resizer is not None and is_new_pass:
-                self._resizer.check_pass(epochs, self._find_resize_obstacle(), training.model)
+        if (takes_means or self._batches.is_balanced) and epochs.follow_step(self.loaders.training):
+            self._batches.check_pass(epochs, training.model)
         if self._steps == 1:
             self._report_takeover()
-        if self._resizer is not None:
-            self._loss.end_step()
-        self._calls.end_step()
-        has_planned = self._resizer is not None and self._resizer.follow_step(self._batches)
-        has_ended = epochs.take_end()
-        if self._has_resized and (has_planned or has_ended):
-            self._loss.request_comparison()
+        self._batches.end_step(has_ended := epochs.take_end())
         may_differ = training.has_own_models or any(True for _ in training.model.buffers())
         if has_ended and takes_means and may_differ:
             training.adopt_mean()
             records.has_own_model = False
 
-    def _find_resize_obstacle(self) -> str:
-        obstacle = find_resize_obstacle(self.loaders, self._training.model)
-        return obstacle or self._calls.obstacle or self._loss.obstacle
-
     def _report_takeover(self) -> None:
         takeover, training = self.takeover, self._training
-        takeover.records.details["resize_obstacle"] = self._find_resize_obstacle()
+        takeover.records.details["resize_obstacle"] = self._batches.find_obstacle(training.model)
         takeover.records.details["has_own_data"] = not is_partition(self.loaders.training)
         if dist.get_rank():
             return
@@ -455,7 +361,7 @@ class UnchangedScript:
         elif training.has_own_models:
             reason = self._epochs.obstacle or "the loader has no length"
             lines.append(f"Evaluations and checkpoints have rank 0's own model, since {reason}.")
-        if self._resizer is not None:
+        if self._batches.is_balanced:
             lines.append("Batches may be resized.")
         announce(f"offbeat: {' '.join(lines)}")
 

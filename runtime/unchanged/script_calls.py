@@ -159,7 +159,7 @@ class Reduced(Tensor):
     ) -> Any:
         own = [one for one in list_tensors((args, kwargs)) if type(one) is cls]
         for tensor in own:  # so that a copy or a pickle is plain
-            tensor.__class__ = Tensor
+            tensor.__class__ = Tensor  # type: ignore[assignment]
         try:
             result = function(*args, **kwargs or {})
             name, outputs = getattr(function, "__name__", ""), list_tensors(result)

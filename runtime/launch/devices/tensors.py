@@ -69,7 +69,7 @@ def _map_factory(owner: Any, name: str, mapping: DeviceMapping) -> None:
         tensor = factory(*args, **kwargs)
         if is_gpu:
             given = args[0] if args else None
-            if name in CONVERTERS and not (given is tensor and is_on_gpu(tensor)):
+            if name in CONVERTERS and not (is_on_gpu(tensor) and given is tensor):
                 tensor = tensor.clone() if given is tensor or not tensor.requires_grad else tensor
             note_place(tensor, is_gpu)
         return tensor
