@@ -228,6 +228,7 @@ class UnchangedScript:
         if optimizer not in self._training.optimizers:
             problem = "two optimisers have the same parameters, or one is created within a step"
             raise takeover.make_refusal(problem, "allreduce")
+        self._check_synced(optimizer)
         self._take_step(self._training.step, optimizer)
         return loss
 
@@ -271,6 +272,7 @@ class UnchangedScript:
         return loss
 
     def _count_step(self, optimizer: Optimizer) -> None:
+        self._check_synced(optimizer)
         if self._phase is Phase.AFTER_BACKWARD:  # else it shares another optimiser's mean
             self._take_step(self._training.step, optimizer)
 
@@ -304,8 +306,6 @@ class UnchangedScript:
 
     def _take_step(self, step: Callable[[Optimizer, StepSize], bool], optimizer: Optimizer) -> None:
         self._step_calls += 1
-        if step == self._training.step:
-            self._check_synced(optimizer)
         current = self.loaders.training
         size = StepSize(self._batches.count, None if current is None else current.batch_size)
         with self._being_busy(), unobserved():

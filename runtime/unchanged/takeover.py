@@ -181,10 +181,6 @@ class Takeover:
         """Return the context in which a wrapper broadcasts its buffers, if the method lets it."""
         info = self._wrappers[wrapper]
         self._check_options(wrapper)
-        needs_hook = self._hook is not None or (self.launch and self.launch.emulation)
-        if self.is_ddp and needs_hook and not has_comm_hook(wrapper):
-            state, hook = make_torch_hook(self._hook, info.group)
-            register_own_hook(wrapper, state, self._follow_hook(hook))
         own_group = wrapper.process_group
         if not self.takes_steps:
             wrapper.process_group = info.group
@@ -194,6 +190,11 @@ class Takeover:
             yield
         finally:
             wrapper.process_group = own_group
+        # Only now, since DDP may have registered a hook itself.
+        needs_hook = self._hook is not None or (self.launch and self.launch.emulation)
+        if self.is_ddp and needs_hook and not has_comm_hook(wrapper):
+            state, hook = make_torch_hook(self._hook, info.group)
+            register_own_hook(wrapper, state, self._follow_hook(hook))
 
     # -- Optimisers --------------------------------------------------------------------------------
 

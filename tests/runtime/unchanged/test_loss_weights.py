@@ -121,6 +121,7 @@ def find_refusal(rank, losses):
     try:
         for loss in losses:
             weights.request_comparison()
+            torch.manual_seed(0)
             model = nn.Linear(3, 4).double()
             scores = model(torch.randn(RESIZED[rank], TOKENS, 3).double()).tanh()
             roots = [loss(scores, torch.ones(RESIZED[rank], TOKENS).long(), model.weight)]

@@ -96,8 +96,10 @@ def test_optimizers_in_the_backward_pass_run_with_their_remedy(tmp_path, write, 
     script = write("""
         patch()
         from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, optimizer_overlap_hooks
-        # DDP registers a hook while it is created. The real one needs a GPU's streams.
-        optimizer_overlap_hooks._apply_optim_in_backward_hook = lambda **_: default_hooks.allreduce_hook
+        # DDP then registers a hook itself. The real one needs a GPU's streams.
+        def hook(_, bucket):
+            return default_hooks.allreduce_hook(None, bucket)
+        optimizer_overlap_hooks._apply_optim_in_backward_hook = lambda **_: hook
         from torch.distributed.optim import _apply_optimizer_in_backward
         _apply_optimizer_in_backward(torch.optim.SGD, net.parameters(), {"lr": 0.02})
         train(model := DDP(net))
