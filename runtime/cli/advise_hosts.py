@@ -102,10 +102,6 @@ def _list_notes(race: HostRace) -> list[str]:
             "An untested method may need more steps than DDP. To compare the losses, run offbeat "
             "calibrate on these hosts, and then the command that it prints."
         )
-    if race.is_unchanged and race.choose().is_balanced:
-        notes.append(
-            "Balance resizes the batches, which assumes that the loss is a mean over them."
-        )
     if any(time.has_pauses for time in race.times.values()):
         notes.append("A few long steps were taken for evaluations or checkpoints, and left out.")
     notes.append("The projection assumes that all steps are like the first, with the same layers.")

@@ -89,6 +89,10 @@ class ScriptBatches:
         self._fetches, current = self.loaders.fetches, self.loaders.training
         if current is not None and self._is_first_step:
             self._calls.first_size = current.batch_size
+        self._share_size()
+
+    def _share_size(self) -> None:
+        current = self.loaders.training
         if current is not None and current.size is not None and self._has_resized:
             self._calls.size = current.size.samples
 
@@ -161,5 +165,6 @@ class ScriptBatches:
             return
         self._loss.end_step()
         has_planned = self._resizer.follow_step(self.count)
+        self._share_size()  # the next batch may be resized, and a call may precede its forward pass
         if self._has_resized and (has_planned or ends_epoch):
             self._loss.request_comparison()

@@ -5,7 +5,6 @@ The classes are patched in place, since scripts test DDP's type, and ``torch.com
 
 import gc
 import multiprocessing
-import sys
 import weakref
 from collections.abc import Callable, Mapping
 from functools import cache, partial, update_wrapper
@@ -129,11 +128,11 @@ def take_over(
     records = _scripts[0].takeover.records if _scripts else ScriptRecords(launch)
     _scripts[:] = [UnchangedScript(Takeover(choice, records))]
     _patch_torch()
-    for one in (
-        gc.get_objects() if "torch._dynamo" in sys.modules else ()
-    ):  # an optimiser imports it
+    for one in gc.get_objects():
         if issubclass(type(one), Optimizer) and hasattr(one, "_zero_grad_profile_name"):
             _add_optimizer(one)
+        elif issubclass(type(one), DistributedDataParallel):
+            _scripts[0].takeover.note_foreign_wrapper(one)
     return _scripts[0]
 
 
@@ -152,6 +151,7 @@ def _patch_torch() -> None:
     check_seams()
     script = UnchangedScript
     wrap_attribute(DistributedDataParallel, "__init__", _create_wrapper)
+    wrap_attribute(DistributedDataParallel, "__setstate__", _copy_wrapper)
     wrap_attribute(DistributedDataParallel, "register_comm_hook", _register_hook)
     wrap_ddp_forward(_forward_to(script.before_forward), _forward_to(script.after_forward))
     wrap_attribute(torch.autograd, "backward", _forward_to(script.run_backward))
@@ -178,6 +178,11 @@ def _create_wrapper(
     with unobserved():
         create(wrapper, *given, **named)
         _scripts[0].takeover.add_wrapper(wrapper)
+
+
+def _copy_wrapper(restore: Any, wrapper: DistributedDataParallel, state: object) -> None:
+    restore(wrapper, state)
+    _scripts[0].takeover.note_foreign_wrapper(wrapper)
 
 
 def _register_hook(

@@ -205,6 +205,8 @@ class UnchangedScript:
     ) -> Any:
         """Take an optimiser's ``step`` as the method does, if that optimiser is the model's."""
         takeover = self.takeover
+        if not self._is_busy and (given or named):  # its closure has the first forward pass
+            takeover.adopt_wrappers(optimizer)
         if self._is_in_backward and takeover.is_of_model(optimizer):
             takeover.refuse("the script steps an optimiser within the backward pass")
         if self._is_busy or (takeover.has_wrappers and not takeover.is_of_model(optimizer)):

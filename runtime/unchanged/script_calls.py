@@ -43,7 +43,7 @@ class ScriptCalls:
     Attributes:
         obstacle: Why the batches cannot be resized; or "".
         first_size: The size of the script's batches during its first step, and otherwise None.
-        size: That of this rank's last batch, once any rank's has been resized; before that None.
+        size: That of this rank's last batch, once any rank's may be resized; before that None.
         is_timed: Whether the script is within a batch, whose time must leave out these calls.
     """
 
@@ -113,7 +113,7 @@ class ScriptCalls:
         with unobserved():
             dist.all_gather_object(found, (self.size, tuple(sent.shape)), call.group)
         sizes, shapes = map(set, zip(*found, strict=True))
-        if len(shapes) > 1 and len(sizes) > 1:
+        if len(shapes) > 1:
             raise make_resize_refusal(
                 f"the script passes {call.name}() a tensor whose shape follows its batch's size"
             )

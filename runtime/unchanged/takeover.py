@@ -79,6 +79,7 @@ class Takeover:
             weakref.WeakKeyDictionary()
         )
         self._optimizers: weakref.WeakKeyDictionary[Optimizer, None] = weakref.WeakKeyDictionary()
+        self._foreign: weakref.WeakSet[DistributedDataParallel] = weakref.WeakSet()
         self._frozen: list[Tensor] = []  # when the training began
         self.has_new_wrapper = self._has_new_optimizer = False
         self.training: Training | None = None
@@ -143,18 +144,34 @@ class Takeover:
         else:
             detach_reducer(wrapper)
 
-    def follows(self, wrapper: DistributedDataParallel) -> bool:
-        """Return whether a wrapper is taken over.
+    def note_foreign_wrapper(self, wrapper: DistributedDataParallel) -> None:
+        """Note a copied wrapper, or one that is older than the patch.
 
-        A copy, or one that is older than the patch, is taken over once an optimiser trains it.
-        Until then it is torch's own, as an average of the weights needs.
+        It is taken over once the script trains it. Until then it is torch's own, as an average of
+        the weights needs.
         """
-        if wrapper not in self._wrappers and torch.is_grad_enabled():
-            own = set(map(id, wrapper.parameters()))
-            is_replaced = any(own & info.trainable for info in self._wrappers.values())
-            if not is_replaced and any(own & list_parameter_ids(one) for one in self._optimizers):
-                self.add_wrapper(wrapper)
+        self._foreign.add(wrapper)
+
+    def adopt_wrappers(self, optimizer: Optimizer) -> None:
+        """Take over the foreign wrappers that an ``optimizer`` trains."""
+        for wrapper in list(self._foreign):
+            if not list_parameter_ids(optimizer).isdisjoint(map(id, wrapper.parameters())):
+                self._adopt(wrapper)
+
+    def follows(self, wrapper: DistributedDataParallel) -> bool:
+        """Return whether the wrapper of a forward pass is taken over."""
+        if wrapper in self._foreign and torch.is_grad_enabled():
+            for optimizer in list(self._optimizers):
+                self.adopt_wrappers(optimizer)
+            if wrapper.module.training and not self._optimizers:  # the script updates by hand
+                self._adopt(wrapper)
         return wrapper in self._wrappers
+
+    def _adopt(self, wrapper: DistributedDataParallel) -> None:
+        self._foreign.discard(wrapper)
+        own = set(map(id, wrapper.parameters()))
+        if not any(own & info.trainable for info in self._wrappers.values()):
+            self.add_wrapper(wrapper)
 
     def add_hook(self, wrapper: DistributedDataParallel, hook: CommHook) -> CommHook:
         """Return the function to register in place of a script's communication ``hook``."""

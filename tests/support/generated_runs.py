@@ -141,7 +141,7 @@ def fork_ranks(folder, ranks, patch):
 
 
 def launch(folder, ranks, case):
-    words = ["launch", "--fleet", f"{ranks} 10ms stragglers=1x{SLOWDOWN}", "--out", "run"]
+    words = ["launch", "--fleet", f"{ranks} 100ms stragglers=1x{SLOWDOWN}", "--out", "run"]
     words += ["--algorithm", case.method, *["--balance", "batch-size"] * case.is_balanced]
     done = run_forked(command(*words, "--ddp", "train.py"), cwd=folder, capture_output=True, text=True, timeout=LIMIT_S)  # fmt: skip # noqa: E501
     return done.stderr + "".join(path.read_text() for path in folder.glob("run/logs/*"))
