@@ -33,7 +33,7 @@ class LockStepPayload(NamedTuple):
     """What a script hands over after a backward pass.
 
     Attributes:
-        values: The gradient, or None if it has overflowed.
+        values: The gradient, or None if it is left out.
         factor: The factor by which the gradient is multiplied in the sum.
         weight: What this replica adds to the divisor of that sum.
         averaging: How often the script has already averaged in this batch. A GAN or an optimiser

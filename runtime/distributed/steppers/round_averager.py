@@ -184,9 +184,11 @@ class RoundAverager(RoundMethod[GradientDetail]):
             and rounds.processes.find_maxima(not rounds.has_finite_values(local))[0] > 0
         )
         if has_overflow:
-            layouts = dict.fromkeys(range(len(trainable)), OVERFLOW)
+            local, overflowed = self._leave_out_overflows(local)
+            layouts |= dict.fromkeys(overflowed, OVERFLOW)
+            on_copy(local)
         local = local.cpu() if self._offloads else local
-        values = None if has_overflow else rounds.processes.collect(local)
+        values = rounds.processes.collect(local)
         info = BatchInfo(self._position.step, settings, layouts, counts_samples=False)
         payload = LockStepPayload(
             values=values,
@@ -206,21 +208,32 @@ class RoundAverager(RoundMethod[GradientDetail]):
         self._stop_waiting()
         return None if self.is_void else self._settings
 
+    def _leave_out_overflows(self, local: Tensor) -> tuple[Tensor, list[int]]:
+        """Return a copy with zeros for the gradients that are not finite, and their indices."""
+        pieces = self._parameters.split(copy := local.clone())
+        are_finite = torch.stack([piece.isfinite().all() for piece in pieces]).tolist()
+        flags = self.rounds.processes.find_maxima(*(not one for one in are_finite))
+        overflowed = [index for index, flag in enumerate(flags) if flag]
+        for index in overflowed:
+            pieces[index].zero_()
+        return copy, overflowed
+
     def _stop_waiting(self) -> None:
         """Make the batch void if it still waits for its mean."""
         if self._batch is BatchState.WAITING:
             self._batch = BatchState.VOID
 
     def apply_mean(self, mean: Tensor | None, detail: GradientDetail) -> None:
-        """Make the mean the gradient. After an overflow on any replica, the gradient is NaN."""
+        """Make the mean the gradient. A parameter's is NaN after an overflow on any replica."""
         parameters, layouts = self._parameters, detail.info.layouts
         assert self._batch is BatchState.WAITING, "every mean has each live replica's gradient"
-        if mean is None or OVERFLOW in layouts.values():
+        if mean is None:
             mean = parameters.allocate().fill_(math.nan)
         for index, (p, piece) in enumerate(parameters.pair_with(mean.to(parameters.device))):
             if (layout := layouts.get(index, DENSE)) == MISSING:
                 p.grad = None  # also if this replica had a gradient, which was left out
             else:
+                piece = torch.full_like(piece, math.nan) if layout == OVERFLOW else piece
                 set_gradient(p, piece.to(p.dtype), max(layout, DENSE))
         if self._divider is not None:
             self._divider.set_speeds(detail.speeds)
