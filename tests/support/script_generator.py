@@ -36,12 +36,15 @@ HABITS = {
     "point": ["before_forward", "before_backward", "before_step", "after_step"],
     "evaluation": [None, "no_grad", "with_grad", "first_rank", "training_mode", "loader"],
     "sampler": ["distributed", "drop_last", "ordered", "tasks", "saving", "none"],
-    "loader": [None, "workers", "read_ahead"],
+    "loader": [None, "workers", "persistent", "read_ahead"],
     "resume": [None, "state_dict", "distributed"],
+    "resume_step": [2, 1, 5, 8],
+    "passes": [None, "two_views", "halves", "input_gradient", "critic", "attack"],
+    "loop": [None, "skips_batches", "breaks", "by_length"],
 }
 PLAIN = {name: values[0] for name, values in HABITS.items()}
 # Habits that only "ddp" can run are drawn this much less often than their neighbours.
-RARE = {"in_backward": 0.15, "always": 0.08, "workers": 0.3, "distributed": 0.5}
+RARE = {"in_backward": 0.15, "always": 0.08, "workers": 0.2, "persistent": 0.2, "distributed": 0.5}
 SHARE = 0.35  # of the habits, in which a script differs from the plainest
 
 HEAD = """\
@@ -105,6 +108,30 @@ LOSSES = {
     "penalty": "F.cross_entropy(out, y) + 0.01 * sum(p.square().sum() for p in net.head.parameters())",  # noqa: E501
     "late_term": "F.cross_entropy(out, y) + (0.01 * out.square().sum() if epoch else 0)",
     "pairs": "F.cross_entropy(out @ out.T, torch.arange(len(y)))",
+}
+BEFORE_FORWARD = {
+    "input_gradient": "x = x.clone().requires_grad_()",
+    "attack": """
+        F.cross_entropy(model(x := x.clone().requires_grad_()), y).backward()
+        x = x.detach() + 0.01 * x.grad.sign()
+        net.zero_grad()
+    """,
+}
+FORWARDS = {
+    "two_views": "(model({0}) + model(0.9 * ({0}))) / 2",
+    "halves": "torch.cat([model(half) for half in ({0}).chunk(2)])",
+}
+AFTER_FORWARD = {
+    "input_gradient": """
+        (slopes,) = torch.autograd.grad(out.sum(), x, create_graph=True)
+        loss = loss + 0.01 * slopes.square().mean()
+    """,
+    "critic": """
+        critic_optimizer.zero_grad()
+        F.softplus(critic(out.detach())).mean().backward()
+        critic_optimizer.step()
+        loss = loss + 0.1 * F.softplus(-critic(out)).mean()
+    """,
 }
 COLLECTIVES = {
     "barrier": "dist.barrier()",
@@ -180,6 +207,10 @@ class Script:
         if self.wrappers == "static":
             self.no_sync = self.retry = None
             self.weights = None if self.weights in ("sometimes_used", "unfrozen") else self.weights
+        if self.layer in ("batch_norm", "counter") or self.wrappers == "static":
+            self.passes = None  # DDP overwrites the buffers between two forward passes
+        if self.passes in ("critic", "attack"):
+            self.accumulate, self.scaler, self.no_sync = 1, None, None
         if self.wrappers == "two":
             self.weights = None if self.weights == "tied" else self.weights
 
@@ -189,12 +220,16 @@ class Script:
         return "\n".join([HEAD.format(samples=samples), *parts])
 
     def _data(self):
-        workers = ", num_workers=1, multiprocessing_context='fork'" * (self.loader == "workers")
+        workers = ", num_workers=1, multiprocessing_context='fork'"
+        workers += ", persistent_workers=True" * (self.loader == "persistent")
+        workers *= self.loader in ("workers", "persistent")
         batches = {
             "none": "(data[indices] for indices in loader.batch_sampler)",
             "read_ahead": "(now for now, _ in itertools.pairwise(itertools.chain(loader, [None])))",
         }
         source = batches.get(self.sampler) or batches.get(self.loader, "loader")
+        if self.loop == "by_length":
+            source = f"(next(it) for it in [iter({source})] for _ in range(len(loader)))"
         return block(
             "itertools" in source and "import itertools",
             SAMPLERS[self.sampler],
@@ -280,6 +315,8 @@ class Script:
             "KEPT, step, loss, centre = [], 0, torch.zeros(()), torch.zeros(8)",
             fails and "failures = [torch.OutOfMemoryError()]",
             "build()",
+            self.passes == "critic" and "critic = DDP(nn.Linear(4, 1).double())",
+            self.passes == "critic" and "critic_optimizer = SGD(critic.parameters())",
             "log('start', net.parameters())",
             fails and f"with contextlib.suppress(torch.OutOfMemoryError):\n    {trial}",
             self.retry == "trial_step" and trial,
@@ -303,8 +340,10 @@ class Script:
             self._at("before_forward"),
             masks and "mask = x[:, 1] > -1",
             self.loss in count and f"dist.all_reduce(count := {count[self.loss]})",
-            f"out = model({inputs}){task}",
+            BEFORE_FORWARD.get(self.passes),
+            f"out = {FORWARDS.get(self.passes, 'model({0})').format(inputs)}{task}",
             f"loss = {LOSSES[self.loss]}",
+            AFTER_FORWARD.get(self.passes),
             self._at("before_backward"),
             f"scaled = loss / {self.accumulate}{factor}",
             "scaler.scale(scaled).backward()" if self.scaler else "scaled.backward()",
@@ -359,7 +398,7 @@ class Script:
                 for one, state in zip((net, *optimizers), good):
                     one.load_state_dict(state)
             """,
-            self.resume and "if step == 2:\n" + block(self._resume(), depth=1),
+            self.resume and f"if step == {self.resume_step}:\n" + block(self._resume(), depth=1),
         )  # fmt: skip
 
     def _resume(self):
@@ -417,6 +456,8 @@ class Script:
                 depth=1,
             )
             + block(
+                self.loop == "skips_batches" and "if index % 5 == 2:\n    continue",
+                self.loop == "breaks" and "if index == 6:\n    break",
                 f"is_last = {is_last}",
                 self.zero == "before_forward" and starts_step,
                 self.no_sync == "flag"
