@@ -19,8 +19,10 @@ from torch.autograd.graph import get_gradient_edge
 from offbeat.runtime.distributed.torch_internals import count_node_inputs, get_node_input
 
 Path = tuple[str, ...]
-# A path, a node and the index of its input, the node of that and its slot there, and the gradient.
-Edge = tuple[Path, Any, int, Any, int, Tensor | None]
+Edge = tuple[Any, int]  # a node and the index of one of its inputs; or None and that of a root
+Chain = tuple[Edge, ...]  # from a root on
+# The way to a node, that node, the slot at which the gradient enters it, and that gradient.
+Visit = tuple[Path, Chain, Any, int, Tensor | None]
 
 LINEAR = {
     *("Add", "Alias", "Cat", "Clone", "Div", "Expand", "Gather", "Index", "IndexSelect"),
@@ -52,15 +54,14 @@ class Point(NamedTuple):
 
 
 class Leaf(NamedTuple):
-    """The ``index``-th input of a ``parent``, which is None for the loss itself.
+    """A ``node`` at which the walk has ended, and the way to it.
 
     Attributes:
         is_hidden: Whether the ``node`` is a Python function or compiled code that returns a number.
     """
 
     path: Path
-    parent: Any
-    index: int  # type: ignore[assignment]
+    chain: Chain
     node: Any
     is_hidden: bool
 
@@ -80,13 +81,13 @@ class LossGraph:
     def __init__(self, roots: Sequence[Tensor], gradients: Sequence[Tensor] | None = None) -> None:
         self.leaves: list[Leaf] = []
         self.points: dict[Path, Point] = {}
-        self.precision = 1e-4
+        self.precision = 1e-5
         self.has_learned_factor = False
-        pending: list[Edge] = []
-        for root, gradient in zip_longest(roots, gradients or ()):
+        pending: list[Visit] = []
+        for index, (root, gradient) in enumerate(zip_longest(roots, gradients or ())):
             if root.requires_grad:
                 node, slot, *_ = get_gradient_edge(root)
-                pending.append(((), None, 0, node, slot, gradient))
+                pending.append(((), ((None, index),), node, slot, gradient))
         with torch.no_grad():
             for _ in range(MAX_EDGES):
                 if not pending:
@@ -95,8 +96,8 @@ class LossGraph:
         self.leaves = []
 
     def _visit(
-        self, path: Path, parent: Any, index: int, node: Any, slot: int, gradient: Tensor | None
-    ) -> Iterator[Edge]:
+        self, path: Path, chain: Chain, node: Any, slot: int, gradient: Tensor | None
+    ) -> Iterator[Visit]:
         """Record an edge, and yield those that follow it."""
         name, (shape, dtype) = _read_name(node), get_node_input(node, slot)
         inputs = [(number, *edge) for number, edge in enumerate(node.next_functions) if edge[0]]
@@ -105,7 +106,7 @@ class LossGraph:
         if name == DDP_SINK or node.metadata.get(IS_LOSS_SCALE):
             index = slot if name == DDP_SINK else 0
             following, its_slot = node.next_functions[index]
-            yield path, node, index, following, its_slot, gradient
+            yield path, (*chain, (node, index)), following, its_slot, gradient
             return
         reduction = REDUCED_LOSSES.get(getattr(node, "_saved_reduction", 0))
         if name != "Add":
@@ -114,14 +115,17 @@ class LossGraph:
         is_product = name in PRODUCTS and len(inputs) > 1
         is_python = isinstance(node, BackwardCFunction)
         if reduction:
-            self._end_at_loss(path, node, inputs, gradient)
+            self._end_at_loss(path, chain, node, inputs, gradient)
         elif is_python or not inputs or (shape and (name not in LINEAR or is_product)):
-            self.leaves.append(Leaf(path, parent, index, node, is_python and not shape))
+            self.leaves.append(Leaf(path, chain, node, is_python and not shape))
         else:
             self.has_learned_factor |= is_product
             results = _call_node(node, slot, gradient)
+            if results and name == "Mul" and not shape and results[inputs[0][0]] == 0:
+                results = (gradient, gradient)  # the term's factor may be 0 only for now
             for number, following, its_slot in inputs:
-                yield path, node, number, following, its_slot, results[number] if results else None
+                result = results[number] if results else None
+                yield path, (*chain, (node, number)), following, its_slot, result
 
     def _add_point(self, path: Path, gradient: Tensor | None) -> None:
         if gradient is not None:
@@ -135,11 +139,11 @@ class LossGraph:
         self.points[path] = Point(old.entries + entries, (*old.peaks, peak), old.mass + mass)
 
     def _end_at_loss(
-        self, path: Path, node: Any, inputs: list[tuple[Any, ...]], gradient: Tensor | None
+        self, path: Path, chain: Chain, node: Any, inputs: list[Any], gradient: Tensor | None
     ) -> None:
         """Record a built-in loss as a reduction, which is followed by a loss of each entry."""
         is_mean, path = path[-1] == "Mean", (*path, _read_name(node))
-        self.leaves += [Leaf(path, node, number, one, False) for number, one, _ in inputs]
+        self.leaves += [Leaf(path, chain, one, False) for _, one, _ in inputs]
         if gradient is not None:
             entries = math.prod(get_node_input(*inputs[0][1:])[0])
             count = float(getattr(node, "_saved_total_weight", entries))  # without ignored targets

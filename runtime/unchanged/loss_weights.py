@@ -21,7 +21,7 @@ from torch import Tensor
 
 from offbeat.runtime.unchanged.epochs import gather_from_all
 from offbeat.runtime.unchanged.loaders import BatchSize
-from offbeat.runtime.unchanged.loss_graph import COMPILED, Leaf, LossGraph, Path, Point
+from offbeat.runtime.unchanged.loss_graph import COMPILED, Edge, Leaf, LossGraph, Path, Point
 from offbeat.runtime.unchanged.resize_checks import make_resize_refusal
 
 COMPARED_STEPS = 2  # with unequal batches, so that both halves of a GAN are seen
@@ -47,6 +47,20 @@ class Sample(NamedTuple):
     precision: float
 
 
+class Verdict(NamedTuple):
+    """What the ranks' graphs show of one term.
+
+    Attributes:
+        kinds: The kinds that it may have.
+        fitting: Those that fit any point of its path.
+        is_seen: False if its gradient is zero on a rank, or not finite.
+    """
+
+    kinds: set[Kind]
+    fitting: set[Kind]
+    is_seen: bool = True
+
+
 def describe_hidden_loss(graph: LossGraph) -> str:
     """Return why the divisor of a loss cannot be read; "" if it can, at least without compiling."""
     if not graph.leaves:
@@ -67,7 +81,7 @@ class LossWeights:
         self.obstacle = ""
         self._kinds: dict[Path, Kind] = {}
         self._due_steps = self._undecided_steps = 0
-        self._has_compared = self._is_undecided = False  # in the current step
+        self._has_compared = self._is_undecided = self._is_postponed = False  # in the current step
         self._is_compiled = False
         self._eager = ExitStack()
         self.is_eager = False
@@ -90,11 +104,11 @@ class LossWeights:
         """Count a step. The comparisons go on while the ranks' batches have been equal."""
         if self._is_undecided:
             self._undecided_steps += 1
-        elif self._has_compared:
+        elif self._has_compared and not self._is_postponed:
             self._due_steps, self._undecided_steps = self._due_steps - 1, 0
         if self._undecided_steps > MAX_UNDECIDED_STEPS:
             _refuse(UNKNOWN_DIVISOR)
-        self._has_compared = self._is_undecided = False
+        self._has_compared = self._is_undecided = self._is_postponed = False
         if not self._due_steps:
             self._eager.close()
             self.is_eager = False
@@ -121,17 +135,13 @@ class LossWeights:
         if Kind.SUM in kinds and Kind.MEAN not in kinds:
             yield list(gradients)
             return
-        pairs = list(zip(graph.leaves, kinds, strict=True))
-        sums, means = (
-            {(leaf.parent, leaf.index) for leaf, its in pairs if its is kind}
-            for kind in (Kind.SUM, Kind.MEAN)
-        )
-        if sums and (graph.has_learned_factor or sums & means or (None, 0) in sums):
-            _refuse("the loss has both a mean and a sum over the samples, which it multiplies")
+        sums = _find_summed_edges(graph, kinds)
         with ExitStack() as hooks:
-            for parent, index in sums:
-                hooks.enter_context(parent.register_hook(partial(_scale_input, index, 1 / weight)))
-            yield [weight * gradient for gradient in gradients]
+            for node, index in sums:
+                if node is not None:
+                    scale = partial(_scale_input, index, 1 / weight)
+                    hooks.enter_context(node.register_hook(scale))
+            yield [one if (None, i) in sums else weight * one for i, one in enumerate(gradients)]
 
     def _find_kind(self, leaf: Leaf) -> Kind:
         """Return the kind that a comparison has found for this term, or for those like it."""
@@ -165,10 +175,13 @@ class LossWeights:
             having = [sample for sample in samples if path in sample.entries_below]
             if len({sample.size for sample in having}) == 1:
                 continue
-            kinds, known = _list_possible_kinds(path, having), self._kinds.get(path, Kind.NONE)
-            if known is not Kind.NONE:
-                if kinds & {Kind.MEAN, Kind.SUM} and known not in kinds:
+            (kinds, fitting, is_seen), known = _judge(path, having), self._kinds.get(path)
+            if known in (Kind.MEAN, Kind.SUM):
+                if is_seen and kinds & {Kind.MEAN, Kind.SUM} and known not in fitting:
                     _refuse(f"a term of the loss is no longer a {known.value} over the samples")
+            elif not is_seen:
+                guesses[path] = Kind.MEAN if kinds == {Kind.MEAN} else Kind.SUM
+                self._is_postponed = True
             elif len(kinds) == 1:
                 self._kinds[path] = kinds.pop()
             elif kinds:  # the batches have equally many tokens, so equal weights are right
@@ -180,6 +193,19 @@ class LossWeights:
 
 def _refuse(problem: str) -> NoReturn:
     raise make_resize_refusal(problem)
+
+
+def _find_summed_edges(graph: LossGraph, kinds: Sequence[Kind]) -> set[Edge]:
+    """Return the edges at which the summed terms part from the means, one for each such term."""
+    sums, means = (
+        [leaf.chain for leaf, its in zip(graph.leaves, kinds, strict=True) if its is kind]
+        for kind in (Kind.SUM, Kind.MEAN)
+    )
+    shared = {edge for chain in means for edge in chain}
+    edges = {edge for chain in sums for edge in [one for one in chain if one not in shared][:1]}
+    if any(graph.has_learned_factor or len(edges.intersection(chain)) != 1 for chain in sums):
+        _refuse("the loss has both a mean and a sum over the samples, which it multiplies")
+    return edges
 
 
 def _scale_input(
@@ -195,8 +221,8 @@ def _drop_factors(path: Path) -> Path:
     return path[first:]
 
 
-def _list_possible_kinds(path: Path, samples: Sequence[Sample]) -> set[Kind]:
-    """Return the kinds that fit a leaf's ``path`` on ranks with unequal batches.
+def _judge(path: Path, samples: Sequence[Sample]) -> Verdict:
+    """Compare a leaf's ``path`` on ranks with unequal batches.
 
     The points that depend on the batch decide, and a later one overrules an earlier one. After a
     mean, factors that fit neither kind are the samples' weights. After a sum they may be a divisor.
@@ -212,16 +238,15 @@ def _list_possible_kinds(path: Path, samples: Sequence[Sample]) -> set[Kind]:
             for value in values
         )
 
-    kinds = {Kind.NONE}
+    kinds, all_fitting = {Kind.NONE}, set[Kind]()
     for end in range(1, len(path) + 1):
         points = {rank: one.points.get(path[:end], Point()) for rank, one in enumerate(samples)}
         if len({point.entries for point in points.values()}) == 1:
             continue
         if agree(points, lambda point, size: [point.entries / size**2]):
             _refuse("the loss compares the samples of a batch with each other")
-        if not all(0 < point.mass < math.inf for point in points.values()):  # it shows nothing
-            kinds = {Kind.MEAN, Kind.SUM} if Kind.NONE in kinds else kinds
-            continue
+        if not all(0 < point.mass < math.inf for point in points.values()):
+            return Verdict(kinds, all_fitting, is_seen=False)
         tests = {
             Kind.SUM: (lambda point, size: point.peaks, lambda point, size: [point.mass / size]),
             Kind.MEAN: (
@@ -230,7 +255,7 @@ def _list_possible_kinds(path: Path, samples: Sequence[Sample]) -> set[Kind]:
             ),
         }
         fitting = {kind for kind, reads in tests.items() if any(agree(points, r) for r in reads)}
-        kinds = fitting or kinds & {Kind.MEAN}
+        kinds, all_fitting = fitting or kinds & {Kind.MEAN}, all_fitting | fitting
     if Kind.NONE in kinds and len({sample.entries_below[path] for sample in samples}) > 1:
-        return set()  # a function of the batch's statistics
-    return kinds
+        kinds = set()  # a function of the batch's statistics
+    return Verdict(kinds, all_fitting)

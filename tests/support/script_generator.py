@@ -102,7 +102,7 @@ LOSSES = {
     "global_count": f"{SUM} / (count.item() / world)",
     "own_tokens": f"({EACH} * mask).sum() / mask.sum().clamp(min=1)",
     "global_tokens": f"({EACH} * mask).sum() / count * world",
-    "mean_and_sum": "F.cross_entropy(out, y) + 0.01 * out.square().sum()",
+    "mean_and_sum": "F.cross_entropy(out, y) + 0.01 * (out.square().sum() + out[:, 0].sum())",
     "weighted": f"({EACH} * (0.5 + x[:, 0].abs())).mean()",
     "root": "F.cross_entropy(out, y).sqrt()",
     "penalty": "F.cross_entropy(out, y) + 0.01 * sum(p.square().sum() for p in net.head.parameters())",  # noqa: E501

@@ -69,6 +69,9 @@ EXACT = {
     "a detector": lambda s, y, w: flat(s, y) + (s.abs().sum(2) * (y > 0)).sum() / count_all(y),
     "a penalty": lambda s, y, w: flat(s, y, reduction="sum") + (w @ w.T).square().mean(),
     "a learned factor": lambda s, y, w: flat(s, y) * (-w[0, 0]).exp() + w[0, 0],
+    "a term times zero": lambda s, y, w: flat(s, y) + 0 * s.sum(),
+    "a sum of the scores": lambda s, y, w: flat(s, y) + s[:, 0].sum(),
+    "a stacked mixture": lambda s, y, w: torch.stack([flat(s, y), s.abs().sum()]).mean(),
     "a critic": lambda s, y, w: s[:, 0].mean() - s[:, 1].mean(),
 }
 REFUSED = {
@@ -114,6 +117,31 @@ def test_resized_batches_have_ddps_gradient(name, pool):
     for errors, is_due in pool.run(measure_errors, name):
         assert max(errors) < 1e-12
         assert not is_due
+
+
+def grow_term(rank, name):
+    """Return the errors of a loss whose second term counts only after some steps."""
+
+    def compute(scores, labels, _):
+        term = scores.square()
+        if name == "factor":
+            return flat(scores, labels) + max(step - 11, 0) * term.sum()
+        return flat(scores, labels) + (term * (labels[..., None] * (step > 11) > 0)).sum()
+
+    weights, errors = LossWeights(), []
+    weights.request_comparison()
+    for step in range(16):
+        resized = compute_gradient(rank, compute, RESIZED, weights, step)
+        expected = compute_gradient(rank, compute, [GIVEN] * 4, seed=step)
+        errors.append(float((resized - expected).norm() / expected.norm()))
+    return max(errors), weights.is_due
+
+
+@pytest.mark.parametrize("name", ["factor", "mask"])
+def test_a_term_that_is_zero_at_first_is_weighted_later(name, pool):
+    error, is_due = pool.run(grow_term, name)[0]
+    assert error < 1e-12
+    assert not is_due
 
 
 def find_refusal(rank, losses):
