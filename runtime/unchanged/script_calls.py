@@ -17,7 +17,7 @@ from torch import Tensor
 from torch.utils.weak import WeakIdKeyDictionary
 
 from offbeat.core import clock
-from offbeat.runtime.distributed.comm.collectives import Call, unobserved
+from offbeat.runtime.distributed.comm.collectives import CollectiveCall, unobserved
 from offbeat.runtime.distributed.torch_internals import list_tensors
 from offbeat.runtime.unchanged.resize_checks import make_resize_refusal
 
@@ -77,7 +77,7 @@ class ScriptCalls:
             Reduced.release_all()
 
     @contextmanager
-    def reading(self, call: Call) -> Iterator[None]:
+    def reading(self, call: CollectiveCall) -> Iterator[None]:
         """Return the context of a ``call``.
 
         Raises:
@@ -100,7 +100,7 @@ class ScriptCalls:
         if self._followed_steps and name.startswith("allreduce"):
             Reduced.mark(call.tensors)
 
-    def _check_shape(self, name: str, call: Call) -> None:
+    def _check_shape(self, name: str, call: CollectiveCall) -> None:
         sent = call.tensors[-1]
         # A loss that is repeated for each sample may have a fixed length.
         has_features = sent.ndim > 1 or sent.dtype == torch.int64

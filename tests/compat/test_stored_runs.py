@@ -239,7 +239,10 @@ def test_a_run_of_the_torch_engine_continues_under_torchrun(stored, release):
 
 @pytest.mark.parametrize("run", [run for run in RUNS if run[1] == "graph-function"], ids="-".join)
 def test_a_pickled_graph_function_runs_only_on_the_python_that_compiled_it(stored, run, tmp_path):
-    folder = stored(run[0], "runs/graph-function")  # by Python 3.11
+    folder = stored(run[0], "runs/graph-function")
+    if sys.version_info[:2] == ((3, 14) if run[0] == "4a0be34a" else (3, 11)):
+        assert api.load_experiment(folder).topology.graph(99).number_of_edges() == 3  # a star
+        return
     with pytest.raises(offbeat.ConfigError, match=r"another version of Python.*Pass it again"):
         offbeat.resume(folder, progress=False)
     assert report.write([folder], tmp_path / "report.html", figures=False).stat().st_size

@@ -32,7 +32,7 @@ COUNTING_BACKENDS = ("gloo", "nccl", "nccl2")
 
 
 @dataclass
-class Call:
+class CollectiveCall:
     """A collective call. Its input is the last of its ``tensors``, and ``work`` its handle."""
 
     name: str
@@ -41,7 +41,7 @@ class Call:
     work: dist.Work | None = None
 
 
-Reader = Callable[[Call], AbstractContextManager[None]]
+Reader = Callable[[CollectiveCall], AbstractContextManager[None]]
 
 
 class _ThreadState(threading.local):
@@ -73,7 +73,7 @@ def read_calls(reader: Reader) -> None:
 
 
 @contextmanager
-def reporting_call(call: Call) -> Iterator[bool]:
+def reporting_call(call: CollectiveCall) -> Iterator[bool]:
     """Return the context of a ``call``. It yields whether that is the script's own."""
     with _readers[0](call) if _readers and not _thread.is_paused else nullcontext():
         yield not _thread.is_paused
@@ -101,7 +101,7 @@ def _wrap(method: Callable[..., Any]) -> Callable[..., Any]:
     def call(group: dist.ProcessGroup, *arguments: object, **options: object) -> Any:
         if group is dist.group.WORLD:
             _calling_threads.add(threading.get_ident())
-        made = Call(method.__name__, group, list_tensors(arguments) if _readers else [])
+        made = CollectiveCall(method.__name__, group, list_tensors(arguments) if _readers else [])
         with reporting_call(made) as is_of_script:
             for observer in _thread.observers if is_of_script else ():
                 observer(group)

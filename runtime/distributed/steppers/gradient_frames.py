@@ -37,7 +37,9 @@ class GradientFrames:
         sent: The number of frames from which the encoder's scales follow.
     """
 
-    def __init__(self, partition: "Partition", has_values: bool, sampled: NDArray | None) -> None:
+    def __init__(
+        self, partition: "Partition", has_values: bool, sampled: NDArray | None = None
+    ) -> None:
         from offbeat.algorithms.compression.partition import PartReducer
         from offbeat.algorithms.compression.sampled_rows import RowSample
 

@@ -163,7 +163,9 @@ class LinkGroup(dist.ProcessGroup):
     @contextmanager
     def _calling(self, name: str, *tensors: Tensor) -> Iterator[None]:
         self._courier.wait_for_turn()
-        with collectives.reporting_call(collectives.Call(name, self, [*tensors])) as is_of_script:
+        with collectives.reporting_call(
+            collectives.CollectiveCall(name, self, [*tensors])
+        ) as is_of_script:
             self._call = f"{name}({', '.join(sorted({str(one.dtype) for one in tensors}))})"
             with timing_collective(name, is_of_script), torch.no_grad():
                 yield
