@@ -20,7 +20,8 @@ ROOT = Path(__file__).parent.parent
 # Interfaces, shared mechanisms and textbook tasks. Any other module in these packages is a paper's.
 SHARED = {
     "algorithms": "presets base",
-    "algorithms.compression": "arrays coding compiled contract halves identity kernels sparse",
+    "algorithms.compression": "arrays block_messages coding compiled contract halves identity "
+    "kernels sparse",
     "algorithms.gossip": "contract ddp_hooks",
     "algorithms.server": "arithmetic cohorts contract forecast method outer",
     "workers.feedback": "contract scaled",

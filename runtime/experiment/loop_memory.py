@@ -7,7 +7,6 @@ It counts "models": vectors of the trainable parameters in float32, also if they
 from typing import TYPE_CHECKING, NamedTuple
 
 from offbeat.algorithms.compression.contract import is_rotated
-from offbeat.algorithms.compression.rotated import RotatedPairs
 from offbeat.algorithms.gossip.contract import Gossip
 from offbeat.runtime.experiment.memory import ADAM_STATES, COMPRESSION_MODELS, count_peer_models
 from offbeat.runtime.experiment.training import (
@@ -32,6 +31,7 @@ LOOK_AHEAD = 4  # the exact model, the one before it, and two temporaries
 LOCAL_SGD = 5  # its model, the update, the mean, the step and the next model
 TRACKING_VECTORS = 3  # X, M and V
 LINK_COPIES = 4  # of X and V, in both directions
+PAIR_MESSAGES = 0.25  # a pair keeps both sides' messages on the GPU until it compares them
 SLICES = 0.75  # temporaries and messages, which are a smaller share of a model beyond 16M entries
 ASGRAD_VECTORS = 3  # a gradient, the model from which a job starts, and the server's meanwhile
 ENTRY_SCALES = 0.25  # a byte for each entry, for the encoder and for each sender's decoder
@@ -70,7 +70,7 @@ def estimate_loop_memory(
     if (method._may_sum_copies or method._exchanges_in_pairs) and not method.exact:
         return LoopMemory(_count_tracking_models(method, neighbours, is_fixed), 0)
     errors = ROTATION_SIZES if is_rotated(method.compressor) else QUANTISATION_ERRORS
-    if gains_from_feedback and isinstance(method.compressor, RotatedPairs):
+    if gains_from_feedback and _name_compressor(method) == "rotated2":
         errors += QUANTISATION_ERRORS
     if has_gradient_rounds(method):
         # A round that may be repeated holds the errors from before it too.
@@ -107,8 +107,13 @@ def _count_tracking_models(method: Gossip, neighbours: int, is_fixed: bool) -> f
     else:
         # The published X and V stay during a step, as do the two copies that await an arrival.
         vectors += LINK_COPIES * neighbours + 4
-    name = method.compressor.spec and method.compressor.spec.name
-    return vectors + (SLICES if name in ("int4", "int1", "rotated1") else COMPRESSION_MODELS)
+    is_in_slices = _name_compressor(method) in ("int4", "int1", "rotated1")
+    messages = PAIR_MESSAGES * method._exchanges_in_pairs
+    return vectors + messages + (SLICES if is_in_slices else COMPRESSION_MODELS)
+
+
+def _name_compressor(method: Gossip) -> str:
+    return method.compressor.spec.name if method.compressor.spec else ""
 
 
 def _estimate_replicated_server(method: "Algorithm", adaptive_workers: int) -> LoopMemory:

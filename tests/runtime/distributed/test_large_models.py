@@ -293,7 +293,7 @@ def test_motef_holds_eight_models_on_any_fixed_graph(method, graph, neighbours, 
 )
 def test_the_estimate_of_motefs_memory_follows_a_changing_graph(method, graph, vectors, pool):
     models = estimate_loop_memory(ALGORITHMS.parse(method), neighbours=2, is_fixed=False).gpu
-    assert models == vectors + 0.75
+    assert models == vectors + (1 if method == "motef-pairs" else 0.75)
     for _, peak in pool.run(measure_motef, method, graph):
         assert vectors <= peak <= models
 

@@ -111,12 +111,16 @@ def count_host_bytes(rank, compressor):
         return device.bytes_to_host
 
 
-@pytest.mark.parametrize("bits", [4, 1])
-def test_only_the_messages_of_motef_cross_to_the_host(bits, pool):
-    message_bytes = 256**2 * (bits / 8 + 4 / 128)
-    for count in pool.run(count_host_bytes, f"int{bits}"):
+def test_only_the_messages_of_motef_cross_to_the_host(pool):
+    message_bytes = 256**2 * (1 / 8 + 4 / 128)
+    for count in pool.run(count_host_bytes, "int1"):
         messages = count - 2 * 4 * SAMPLED_ENTRIES  # of V and M, for the length of the step
         assert 1 <= messages / (6 * message_bytes) < 1.15  # X and V: its own, and two neighbours'
+
+
+def test_messages_of_four_bits_stay_on_the_gpu(pool):
+    for count in pool.run(count_host_bytes, "int4"):
+        assert count - 2 * 4 * SAMPLED_ENTRIES == 2 * 4  # whether X and V were finite
 
 
 def step_with_closure(rank):

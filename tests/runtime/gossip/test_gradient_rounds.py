@@ -79,7 +79,12 @@ def test_a_compressed_run_saves_bytes_and_resumes_bitwise(compressor, tmp_path):
     settings = UNEVEN, "quadratic(1024, noise=0.1)"
     whole, exact = train(method, *settings, 200), train(METHOD, *settings, 200)
     assert whole.facts["bytes"] < exact.facts["bytes"] / 3
-    assert whole.final["loss"] == pytest.approx(exact.final["loss"], rel=0.01)
+    if compressor == "rotated2":  # its errors are large, and come one round late
+        assert (
+            exact.final["loss"] < whole.final["loss"] < train(METHOD, *settings, 195).final["loss"]
+        )
+    else:
+        assert whole.final["loss"] == pytest.approx(exact.final["loss"], rel=0.01)
     train(method, *settings, 90, folder=tmp_path)
     resumed = offbeat.resume(tmp_path, overrides=["stop.gradients=200"], progress=False)
     np.testing.assert_array_equal(resumed.x, whole.x)
