@@ -15,7 +15,6 @@ import torch
 from torch import Tensor, nn
 
 from offbeat.algorithms.compression.compiled import BLOCK
-from offbeat.algorithms.compression.rehearsal import draw_values
 from offbeat.core.array_types import Array
 from offbeat.core.fused import may_fuse, preparing
 from offbeat.core.tensors import dtype_of, to_device
@@ -77,6 +76,8 @@ def rehearse_node(settings: NetworkSettings, parameters: LoopParameters, index: 
     like = torch.empty(0, dtype=parameters.dtype, device=parameters.device)
     if not may_fuse(like, parameters.dim):
         return
+    from offbeat.algorithms.compression.rehearsal import draw_values
+
     size = min(parameters.dim, formulas.DEVICE_SLICE_SIZE + BLOCK)
     values = draw_values(np.random.default_rng(0), -(-size // BLOCK), BLOCK, dtype_of(like))[:size]
     gradient = to_device(values, like.device)
