@@ -1,8 +1,8 @@
 """Finds out which batch of which DataLoader a script is training on.
 
 A loader is read ahead, by its workers and by libraries: Accelerate by one batch, and Trainer by a
-whole step. But the batches are used in their order, so the k-th backward pass of an epoch belongs
-to its k-th batch.
+whole step. But the batches are used in their order, and a script reads equally far ahead at each
+step. That also shows when it has skipped a batch.
 """
 
 import threading
@@ -35,7 +35,7 @@ class IndexQueue:
         lock: Hold it while planning, since a prefetching thread may draw meanwhile.
         position: The number of batches that the loader has drawn.
         planned: The batches that take the place of the sampler's, by position.
-        sizes: Those of the batches that are drawn but not used.
+        sizes: Those of the batches that are drawn, by position.
     """
 
     def __init__(self, batches: Iterator[Indices]) -> None:
@@ -44,7 +44,7 @@ class IndexQueue:
         self.lock = threading.RLock()
         self.position = 0
         self.planned: dict[int, Indices] = {}
-        self.sizes: deque[BatchSize] = deque()
+        self.sizes: list[BatchSize] = []
 
     def __iter__(self) -> "IndexQueue":
         return self
@@ -70,7 +70,10 @@ class LoaderPass:
         length: Its number of batches, if that is known.
         batch_size: The size of the script's own batches, if the loader shows it.
         fetched: How many of them the loader has returned.
-        used: How many of them the script has trained on.
+        used: How many of them the script has trained on or skipped.
+        lead: How many the script had read ahead when it used its first.
+        is_exhausted: Whether the script has asked for a batch after the last.
+        is_prefetched: Whether a thread other than the main one fetches them.
         indices: Its batches of indices, unless they have no size or belong to a saved state.
         fetch_s: The time that the last fetch has taken.
         size: That of the last batch that was used, if it has ``indices``.
@@ -84,22 +87,37 @@ class LoaderPass:
         self.indices: IndexQueue | None = None
         self.fetch_s = 0.0
         self.size: BatchSize | None = None
-        self._last_sizes: deque[BatchSize] = deque(maxlen=2)
+        self.is_prefetched = self.is_exhausted = False
+        self.lead = self._known_requests = 0
+        self._reads_singly = False  # and not a step's batches together
+        self._shows_size = False  # whether the model's first input was as long as that batch
 
     def use_batch(self, seen_size: int | None) -> None:
         """Count a batch on which the model's first input has the length ``seen_size``.
 
-        That length shows the right size even if the script has skipped a batch, or takes two
-        backward passes on one.
+        A script that reads ahead may take two backward passes on one batch, or may have skipped its
+        first batches. That length then tells which is meant, if it is the batch's size.
         """
-        is_new = self.used < self.fetched
-        self.used += is_new
+        requests, is_first = self.fetched + self.is_exhausted, not self.used
+        new, self._known_requests = requests - self._known_requests, requests
+        if is_first:
+            self.lead = self.fetched - 1
+        elif new == 1 and self.fetched != self.length:
+            self._reads_singly = True
+        if self._reads_singly and self.lead <= 1 and not self.is_prefetched:
+            self.used = min(requests - self.lead, self.fetched)
+        else:
+            unskipped = self.fetched - self.lead if new and not self.is_prefetched else 0
+            self.used = max(min(self.used + 1, self.fetched), unskipped)
         if self.indices is None:
             return
-        if is_new:
-            self._last_sizes.appendleft(self.indices.sizes.popleft())
-        near = [*self._last_sizes, *islice(list(self.indices.sizes), self.fetched - self.used)]
-        self.size = next((size for size in near if size.samples == seen_size), near[0])
+        sizes = self.indices.sizes
+        self.size = sizes[self.used - 1]
+        self._shows_size |= is_first and seen_size == self.size.samples
+        if self._shows_size and seen_size != self.size.samples:
+            earlier = [] if new else sizes[max(self.used - 2, 0) : self.used]
+            near = [*earlier, *sizes[self.used : self.fetched]]
+            self.size = next((size for size in near if size.samples == seen_size), self.size)
 
 
 class LoaderWatch:
@@ -131,9 +149,15 @@ class LoaderWatch:
     def fetch_batch(self, fetch: Callable[[object], Any], iterator: object) -> Any:
         """Return the next batch of a loader's ``iterator``."""
         began_s = time.monotonic()
-        batch = fetch(iterator)
+        try:
+            batch = fetch(iterator)
+        except StopIteration:
+            if (ended := self._passes.get(iterator)) is not None:
+                ended.is_exhausted = True
+            raise
         if (own := self._passes.get(iterator)) is not None:
             own.fetched += 1
+            own.is_prefetched |= threading.current_thread() is not threading.main_thread()
             self.fetches += 1
             own.fetch_s = time.monotonic() - began_s
             self._latest = own
@@ -161,7 +185,8 @@ class LoaderWatch:
         if current.fetched != current.length:
             return current in self._passes.values()
         # Batches that the script has skipped, as a resumed one may, are never used.
-        return latest.loader is not current.loader or current.used + 1 == current.length
+        is_last = current.used + 1 == current.length and latest.fetched <= current.lead
+        return latest.loader is not current.loader or is_last
 
     @property
     def has_parallel_pass(self) -> bool:
