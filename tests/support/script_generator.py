@@ -457,7 +457,7 @@ class Script:
             )
             + block(
                 self.loop == "skips_batches" and "if index % 5 == 2:\n    continue",
-                self.loop == "breaks" and "if index == 6:\n    break",
+                self.loop == "breaks" and f"if index == {max(6, self.accumulate + 1)}:\n    break",
                 f"is_last = {is_last}",
                 self.zero == "before_forward" and starts_step,
                 self.no_sync == "flag"
