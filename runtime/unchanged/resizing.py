@@ -11,7 +11,7 @@ from collections.abc import Iterable, Sequence
 from copy import copy
 from itertools import islice
 from types import TracebackType
-from typing import NamedTuple
+from typing import NamedTuple, TypeGuard
 
 import numpy as np
 import torch
@@ -97,7 +97,7 @@ class BatchResizer:
             return
         self._is_training_at_start = all(module.training for module in self._model.children())
         batches, loader = new.loader.batch_sampler, new.loader
-        if type(batches) is not BatchSampler or type(batches.sampler) is not DistributedSampler:
+        if not _shows_all_ranks(batches):
             return
         if self._is_training_at_start and self._began_training == {True}:
             ahead = loader.num_workers * (loader.prefetch_factor or 0) + 1
@@ -146,6 +146,8 @@ class BatchResizer:
             offers = gather_from_all(Offer(seconds, error, share, start, upcoming))
             self._seconds, self._errors = np.array([offer[:2] for offer in offers]).T
             self._sizes = self._divide(current.batch_size or 1, self._sizes)
+            if _shows_all_ranks(current.loader.batch_sampler):  # for ``begin_pass``, at the latest
+                self.has_resized |= len(set(self._sizes)) > 1
             first = max(offer.position for offer in offers)
             self._plan(current, first, [one.batches[first - one.position :] for one in offers])
         self._report_sizes(current.batch_size or 1)
@@ -233,6 +235,11 @@ class BatchResizer:
             show_error(kind, error, traceback)
 
         sys.excepthook = add_advice
+
+
+def _shows_all_ranks(batches: object) -> TypeGuard[BatchSampler]:
+    """Return whether a rank can derive the others' batches from its own batch sampler."""
+    return type(batches) is BatchSampler and type(batches.sampler) is DistributedSampler
 
 
 def _list_batches(own: BatchSampler, rank: int, count: int) -> list[Indices]:
