@@ -202,6 +202,8 @@ class Script:
         # Plain DDP would fail with these combinations, or they mean nothing.
         if self.optimizer in ("by_hand", "closure", "in_backward"):
             self.scaler = None
+        if (self.optimizer, self.no_sync) == ("by_hand", "always"):  # the ranks would never meet
+            self.no_sync = None
         if self.optimizer in ("closure", "in_backward"):
             self.accumulate, self.clip, self.skip, self.no_sync = 1, None, False, None
         if self.wrappers == "static":

@@ -385,8 +385,6 @@ class GradientAverager:
             self._complete(is_late)
         while self._has_late_ranks and not self._share_final_gradients(is_late):
             self._complete(is_late)  # the others accumulate a further batch
-        if self._earlier is not None:
-            self._earlier.forget()
         self.is_averaged = False
         self._served = {self._optimizer, *(self._served or ())}
 

@@ -27,6 +27,12 @@ def test_fixed_seeds():
 
 
 @pytest.mark.wide
+@pytest.mark.parametrize("seed", [100137, 200683, 200770])  # each has shown a rare fault
+def test_rare_combinations(seed):
+    assert not check_seeds(seed, 1).get("faults")
+
+
+@pytest.mark.wide
 def test_some_scripts_on_this_torch():
     assert check_seeds(40, 10)["without balance"]
 
