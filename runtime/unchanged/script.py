@@ -105,6 +105,8 @@ class UnchangedScript:
             return prepare(wrapper, *inputs, **named)
         with takeover.preparing_forward(wrapper), unobserved():
             prepared = prepare(wrapper, *inputs, **named)
+        if self._is_in_forward:  # the last one has failed, so DDP has not prepared its all-reduce
+            self._in_batch.discard(wrapper)
         self._is_in_forward = True
         if self._is_busy:
             return prepared

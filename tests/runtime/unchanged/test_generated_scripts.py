@@ -27,7 +27,7 @@ def test_fixed_seeds():
 
 
 @pytest.mark.wide
-@pytest.mark.parametrize("seed", [100137, 200683, 200770])  # each has shown a rare fault
+@pytest.mark.parametrize("seed", [100137, 200683, 200770, 300372])  # each has shown a rare fault
 def test_rare_combinations(seed):
     assert not check_seeds(seed, 1).get("faults")
 
