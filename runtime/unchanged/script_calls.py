@@ -14,11 +14,10 @@ from typing import Any, ClassVar
 import torch
 import torch.distributed as dist
 from torch import Tensor
-from torch.utils.weak import WeakIdKeyDictionary
 
 from offbeat.core import clock
 from offbeat.runtime.distributed.comm.collectives import CollectiveCall, unobserved
-from offbeat.runtime.distributed.torch_internals import list_tensors
+from offbeat.runtime.unchanged.followed import Followed
 from offbeat.runtime.unchanged.resize_checks import make_resize_refusal
 
 FOLLOWED_STEPS = 3
@@ -125,7 +124,7 @@ def _find_memory(tensor: Tensor) -> int:
     return 0 if tensor.is_sparse else tensor.untyped_storage().data_ptr()
 
 
-class Reduced(Tensor):
+class Reduced(Followed):
     """The class that an all-reduce's result has for a while, and all that is computed from it.
 
     Attributes:
@@ -135,46 +134,12 @@ class Reduced(Tensor):
 
     feeds_training: ClassVar[bool] = False
     buffers: ClassVar[set[int]] = set()
-    _marked: ClassVar[WeakIdKeyDictionary] = WeakIdKeyDictionary()
 
     @classmethod
-    def mark(cls, tensors: list[Tensor]) -> None:
-        """Give this class to those of the ``tensors`` that are plain and have no gradient."""
-        for tensor in tensors:
-            if type(tensor) is Tensor and not tensor.requires_grad:
-                tensor.__class__ = cls
-                cls._marked[tensor] = None
-
-    @classmethod
-    def release_all(cls) -> None:
-        """Make all such tensors plain again."""
-        for tensor in list(cls._marked):
-            tensor.__class__ = Tensor
-        cls._marked.clear()
-
-    @classmethod
-    @torch.compiler.disable
-    def __torch_function__(
-        cls, function: Any, types: Any, args: Any = (), kwargs: Any = None
-    ) -> Any:
-        own = [one for one in list_tensors((args, kwargs)) if type(one) is cls]
-        for tensor in own:  # so that a copy or a pickle is plain
-            tensor.__class__ = Tensor  # type: ignore[assignment]
-        try:
-            result = function(*args, **kwargs or {})
-            name, outputs = getattr(function, "__name__", ""), list_tensors(result)
-            if name == "__setitem__":
-                outputs = [args[0]]
-            if name.endswith("_like") or name.startswith("new_") or name == "__reduce_ex__":
-                return result
-            are_numbers = all(tensor.numel() == 1 for tensor in own)
-            for output in outputs:
-                if output.grad_fn is not None:  # the comparison of the losses covers their factors
-                    is_factor = are_numbers and (output.numel() == 1 or name in DIVISIONS)
-                    cls.feeds_training |= not is_factor
-                cls.feeds_training |= _find_memory(output) in cls.buffers - {0}
-            cls.mark(outputs)
-            return result
-        finally:
-            for tensor in own:
-                tensor.__class__ = cls
+    def note_use(cls, name: str, own: list[Tensor], outputs: list[Tensor]) -> None:
+        are_numbers = all(tensor.numel() == 1 for tensor in own)
+        for output in outputs:
+            if output.grad_fn is not None:  # the comparison of the losses covers their factors
+                is_factor = are_numbers and (output.numel() == 1 or name in DIVISIONS)
+                cls.feeds_training |= not is_factor
+            cls.feeds_training |= _find_memory(output) in cls.buffers - {0}

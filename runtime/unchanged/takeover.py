@@ -29,11 +29,8 @@ from offbeat.runtime.distributed.torch_internals import (
 from offbeat.runtime.experiment.components import make_part
 from offbeat.runtime.experiment.training import is_all_reduce_sgd
 from offbeat.runtime.unchanged.records import ScriptRecords
-from offbeat.runtime.unchanged.replicated import (
-    AveragedTraining,
-    SteppedTraining,
-    find_optimizer_obstacle,
-)
+from offbeat.runtime.unchanged.replicated import AveragedTraining
+from offbeat.runtime.unchanged.stepped import SteppedTraining, find_optimizer_obstacle
 from offbeat.runtime.unchanged.torch_ddp import (
     CommHook,
     TorchDDPTraining,
