@@ -323,11 +323,11 @@ class Replica:
                 tensor.copy_(mean.view(tensor.shape))
 
     def adopt_mean(self) -> None:
-        """Continue from the model that ``averaged`` would show. All ranks must call this."""
+        """Continue from the weights that ``averaged`` would show. All ranks must call this."""
         with self._evaluating(), torch.no_grad():
             self.synchronize()
-            self._load_mean([])
-            self._average_between_machines()
+            if self._may_models_differ():
+                self.parameters.write(self.stepper.average_vector(self.read_model()))
 
     @contextmanager
     def averaged(self) -> Iterator[None]:

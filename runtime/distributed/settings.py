@@ -113,7 +113,7 @@ class Setup(NamedTuple):
         max_grad_norm: The norm to which gradients are clipped, from the argument or the method.
         dropped_settings: The script's settings that ``offbeat launch`` has replaced or removed.
         is_unchanged: Whether the script was written for DistributedDataParallel. It then draws its
-            own batches, every rank takes every step, and every round waits for all.
+            own batches, and every rank takes every step.
         resizes_batches: Whether the slow ranks of such a script get smaller batches.
     """
 
@@ -209,6 +209,14 @@ class Setup(NamedTuple):
     def holds_one_model(self) -> bool:
         """Whether the user's optimiser takes the same steps on all ranks."""
         return self.has_late_gradients or (self.has_optimizer and self.averages_gradients)
+
+    @property
+    def keeps_copies_equal(self) -> bool:
+        """Whether copies of the shared model are equal after the same rounds.
+
+        An unchanged script may clamp or mask them, which each rank does between other rounds.
+        """
+        return not (self.is_unchanged and self.has_late_gradients)
 
     @property
     def meetings_keep_weights(self) -> bool:

@@ -151,6 +151,7 @@ SEAMS = {
     ),
     "torch.utils.data.dataloader": "_BaseDataLoaderIter._reset",
     "torch.distributed.distributed_c10d": "_new_process_group_helper _world.pg_backend_config",
+    "torch.nn:Module": "_call_impl _wrapped_call_impl",
     "torch.autograd.graph": "Node._input_metadata",
 }
 WRAPPER_FIELDS = "_comm_hooks", "_delay_all_reduce_params", "_use_python_reducer"
@@ -191,6 +192,26 @@ def wrap_ddp_forward(before: Callable[..., Any], after: Callable[..., Any]) -> N
         wrap_attribute(DistributedDataParallel, name, replacement)
         method = getattr(DistributedDataParallel, name)
         setattr(DistributedDataParallel, name, torch.compiler.disable(method))
+
+
+def call_before_forward(module: nn.Module, function: Callable[[], None]) -> Callable[[], None]:
+    """Call ``function`` whenever a module is called, and return a function that undoes that.
+
+    Unlike a hook, this stays out of copies, pickles, scripted modules and compiled graphs.
+    """
+    earlier = module._compiled_call_impl
+
+    def call(*arguments: Any, **named: Any) -> Any:
+        if not torch.compiler.is_compiling():
+            function()
+        return (earlier or module._call_impl)(*arguments, **named)
+
+    def undo() -> None:
+        if module._compiled_call_impl is call:
+            module._compiled_call_impl = earlier
+
+    module._compiled_call_impl = call
+    return undo
 
 
 def detach_reducer(wrapper: DistributedDataParallel) -> None:

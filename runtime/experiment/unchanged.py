@@ -1,11 +1,10 @@
 """The methods and the balancing with which an unchanged DistributedDataParallel script can run."""
 
-from offbeat.algorithms.base import ALGORITHMS, get_method_name, is_torch_ddp
+from offbeat.algorithms.base import ALGORITHMS, is_torch_ddp
 from offbeat.algorithms.gossip.ddp_hooks import find_hook
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import parse_call
 from offbeat.runtime.experiment.components import make_part
-from offbeat.runtime.experiment.training import has_gradient_rounds
 
 BATCH_SIZE = "batch-size"
 MAX_GROWTH = 1.5  # of a fast rank's batch, whose activations grow with it
@@ -23,11 +22,6 @@ def check_method(algorithm: object, is_balanced: bool) -> None:
         raise ConfigError("compressor: ddp is PyTorch's own, which has none. Use allreduce.")
     if (hook := find_hook(method)) is not None and not is_torch_ddp(algorithm):
         raise ConfigError(f"hook: it is PyTorch's own. Use ddp(hook={hook.name}).")
-    if has_gradient_rounds(method):
-        raise ConfigError(
-            f"algorithm: {get_method_name(method)} lets fast ranks take more batches, which an "
-            f"unchanged script cannot. Use allreduce with the balance {BATCH_SIZE}, or port it."
-        )
 
 
 def parse_balance(text: str | None) -> float | None:

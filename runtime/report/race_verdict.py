@@ -55,8 +55,8 @@ def describe_own_models(lines: Mapping[str, Sequence[Line]]) -> str:
     if not names:
         return ""
     return (
-        f"For {join_names(names)}, the result is that of rank 0's own model, as the script would "
-        "save it. Rank 0 has the mean of all ranks only at the end of a DataLoader's epoch."
+        f"For {join_names(names)}, the result is that of rank 0's own model, since the metric "
+        "comes from a training batch or from an evaluation in every step."
     )
 
 

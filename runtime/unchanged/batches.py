@@ -1,7 +1,7 @@
 """Gives an unchanged script's batches their sizes, their times and their weights."""
 
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
@@ -24,18 +24,21 @@ from offbeat.runtime.unchanged.training import Training
 class ScriptBatches:
     """Follows the batches of a script. With a ``resizer``, it also balances them.
 
+    ``on_call`` is called before each of its collective calls, with whether all ranks make that.
+
     Attributes:
         loaders: Knows where the batches come from.
         count: The number of batches in the current step.
     """
 
-    def __init__(self, resizer: BatchResizer | None) -> None:
+    def __init__(self, resizer: BatchResizer | None, on_call: Callable[[bool], None]) -> None:
         self._resizer = resizer
         self.loaders = LoaderWatch()
         if resizer is not None:
             self.loaders.on_pass = resizer.begin_pass
         self._loss = LossWeights()
         self._calls = ScriptCalls(resizer is not None, self._note_wait)
+        self._calls.on_call = on_call
         read_calls(self._calls.reading)
         self.count = 0
         self._is_first_step = True

@@ -1,19 +1,7 @@
-"""Finds the step that uses an epoch's last batch, so that all ranks can take their mean there."""
+"""Finds the passes over a loader that are alike on all ranks, whose batches can be resized."""
 
-from typing import Any
-
-import torch.distributed as dist
-
-from offbeat.runtime.distributed.comm.collectives import unobserved
 from offbeat.runtime.unchanged.loaders import LoaderPass
-
-
-def gather_from_all[T](value: T) -> list[T]:
-    """Return every rank's ``value``, over the script's own process group."""
-    values: list[Any] = [None] * dist.get_world_size()
-    with unobserved():
-        dist.all_gather_object(values, value)
-    return values
+from offbeat.runtime.unchanged.ranks.equalizing import gather_from_all
 
 
 class EpochEnds:

@@ -127,6 +127,7 @@ class LoaderWatch:
         training: The pass from which the last training batch has come.
         fetches: The number of batches that all loaders have returned.
         on_pass: Is called with each new pass that has ``indices``, before it draws any.
+        on_end: Is called when the script has come to the end of the training's pass.
     """
 
     def __init__(self) -> None:
@@ -135,6 +136,7 @@ class LoaderWatch:
         self.training: LoaderPass | None = None
         self.fetches = 0
         self.on_pass: Callable[[LoaderPass], None] = lambda new: None
+        self.on_end: Callable[[], None] = lambda: None
 
     def begin_pass(
         self, iterator: object, loader: DataLoader[Any], batches: Iterator[Any]
@@ -154,6 +156,9 @@ class LoaderWatch:
         except StopIteration:
             if (ended := self._passes.get(iterator)) is not None:
                 ended.is_exhausted = True
+                is_used_up = ended.used == ended.fetched or not ended.lead
+                if ended is self.training and is_used_up and not ended.is_prefetched:
+                    self.on_end()
             raise
         if (own := self._passes.get(iterator)) is not None:
             own.fetched += 1

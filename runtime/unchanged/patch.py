@@ -67,7 +67,8 @@ def patch_ddp(
 
     Args:
         method: "allreduce" with any compressor, "asgrad", "delayed-nesterov-auto", a gossip method
-            such as "motef-auto", "async-diloco", or "ddp" with one of PyTorch's hooks.
+            such as "motef-auto", "async-allreduce", "async-diloco", or "ddp" with one of PyTorch's
+            hooks.
         topology: A gossip method's graph; by default its own, or else a ring.
         local_steps: The steps between two rounds of delayed Nesterov or DiLoCo.
         balance: With "batch-size", a slow rank gets a smaller part of each step's samples. A batch
@@ -156,7 +157,6 @@ def _patch_torch() -> None:
     wrap_ddp_forward(_forward_to(script.before_forward), _forward_to(script.after_forward))
     wrap_attribute(torch.autograd, "backward", _forward_to(script.run_backward))
     wrap_attribute(Optimizer, "__init__", _create_optimizer)
-    wrap_attribute(Optimizer, "zero_grad", torch.compiler.disable(_reset_gradients))
     wrap_attribute(torch.amp.GradScaler, "step", _forward_to(script.run_scaler_step))
     wrap_attribute(torch.amp.GradScaler, "scale", torch.compiler.disable(_scale_loss))
     register_optimizer_step_pre_hook(_forward_to(script.check_step))
@@ -175,6 +175,7 @@ def _create_wrapper(
     # A script that is told to use the CPU often passes that as its GPU, which DDP rejects.
     if [*map(str, named.get("device_ids") or ())] == ["cpu"]:
         named |= {"device_ids": None, "output_device": None}
+    _scripts[0].prepare_wrapping(given[0] if given else named["module"])
     with unobserved():
         create(wrapper, *given, **named)
         _scripts[0].takeover.add_wrapper(wrapper)
@@ -213,11 +214,6 @@ def _run_stored_step(
 ) -> Any:
     run_step = _forward_to(UnchangedScript.run_step)
     return run_step(lambda _, *given, **named: step(*given, **named), reference(), *given, **named)
-
-
-def _reset_gradients(reset: Any, optimizer: Optimizer, *given: Any, **named: Any) -> None:
-    _scripts[0].skip_step(optimizer, only_optimizer=True)  # the script drops a gradient
-    reset(optimizer, *given, **named)
 
 
 def _scale_loss(scale: Any, scaler: object, outputs: Any) -> Any:

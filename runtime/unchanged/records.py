@@ -21,7 +21,7 @@ class ScriptRecords:
     """Writes to the journal of a fleet's driver, or else to the machine's run folder.
 
     Attributes:
-        has_own_model: Whether this rank's model differs from the others' now.
+        has_own_model: Whether the modules hold this rank's own model, and not the run's.
         details: What the run's summary says of the script.
     """
 
@@ -30,7 +30,7 @@ class ScriptRecords:
         self._status = RankStatus()
         self._read_others: Callable[[], Progress] = lambda: Progress(0, {})
         self._writer: ProgressWriter | None = None
-        self._has_evaluated = self.has_own_model = False
+        self.has_own_model = False
         self.details = {"is_own_model": False, "resize_obstacle": "", "needs_ddp": ""}
 
     def follow(
@@ -65,16 +65,10 @@ class ScriptRecords:
         status, step = self._status, self._status.run_step
         kept = [one for one in status.evaluations if one[1] != name]
         status.evaluations = [*kept, (step, name, value, 1)]
-        self._has_evaluated, self.details["is_own_model"] = True, self.has_own_model
+        self.details["is_own_model"] = self.has_own_model
         journal.note_status(status)
         if self._writer is not None:
             self._writer.note_evaluation(step)
-
-    def note_last_model(self) -> None:
-        """Note that the training ends. Without evaluations, the summary describes this model."""
-        if not self._has_evaluated:
-            self.details["is_own_model"] = self.has_own_model
-        self.has_own_model = False
 
     def close(self, is_finished: bool) -> None:
         """Complete the records."""

@@ -22,8 +22,9 @@ from torch.utils.data import BatchSampler, DistributedSampler
 from offbeat.core import clock
 from offbeat.core.logs import log
 from offbeat.runtime.distributed.data.feeds import find_length
-from offbeat.runtime.unchanged.epochs import EpochEnds, gather_from_all
+from offbeat.runtime.unchanged.epochs import EpochEnds
 from offbeat.runtime.unchanged.loaders import Indices, LoaderPass
+from offbeat.runtime.unchanged.ranks.equalizing import gather_from_all
 from offbeat.runtime.unchanged.resize_checks import make_resize_refusal
 from offbeat.runtime.unchanged.samplers import list_samplers
 from offbeat.workers.fleet.balance import Balance, Balancer

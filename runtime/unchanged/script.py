@@ -6,6 +6,7 @@ So several forward passes before one backward pass are one batch, also through s
 """
 
 import atexit
+import math
 import os
 import sys
 import weakref
@@ -20,7 +21,6 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from offbeat.core.errors import ConfigError
-from offbeat.core.logs import log
 from offbeat.runtime.distributed.comm.collectives import unobserved
 from offbeat.runtime.distributed.model.optimizer_set import has_gradient, list_parameter_ids
 from offbeat.runtime.distributed.reporting.first_step import StepSize, announce
@@ -28,11 +28,14 @@ from offbeat.runtime.distributed.torch_internals import list_tensors
 from offbeat.runtime.emulation.batches import BatchPacer
 from offbeat.runtime.unchanged.batches import ScriptBatches
 from offbeat.runtime.unchanged.epochs import EpochEnds
+from offbeat.runtime.unchanged.looks import Looks
+from offbeat.runtime.unchanged.ranks.progress import Stage
 from offbeat.runtime.unchanged.resize_checks import (
     is_partition,
     is_shuffled_among_ranks,
 )
 from offbeat.runtime.unchanged.resizing import BatchResizer
+from offbeat.runtime.unchanged.stepped import SteppedTraining
 from offbeat.runtime.unchanged.takeover import NO_WRAPPER, Takeover
 from offbeat.runtime.unchanged.training import Training
 
@@ -55,8 +58,10 @@ class UnchangedScript:
         resizer = (
             None if growth is None else BatchResizer(growth, launch.max_batch if launch else 0)
         )
-        self._batches = ScriptBatches(resizer)
+        self._batches = ScriptBatches(resizer, self._enter_call)
         self.loaders = self._batches.loaders
+        self.loaders.on_end = self._end_loop
+        self._looks: Looks | None = None
         self._epochs = EpochEnds()
         self._phase = Phase.BETWEEN_STEPS
         self._steps = self._step_calls = 0
@@ -65,7 +70,7 @@ class UnchangedScript:
         self._is_synced = weakref.WeakKeyDictionary[DistributedDataParallel, bool]()
         self._in_batch = weakref.WeakSet[DistributedDataParallel]()
         self._awaits_backward = False  # after a forward pass that has begun no batch
-        self._trains_in_eval_mode = False
+        self._has_eval_gradient = self._trains_in_eval_mode = False
         self._is_busy = False  # in a backward pass, a step or offbeat's own code
         self._is_in_backward = False
         self.has_backward = False
@@ -74,6 +79,12 @@ class UnchangedScript:
     def _training(self) -> Training:
         assert self.takeover.training is not None
         return self.takeover.training
+
+    @property
+    def _stepped(self) -> SteppedTraining | None:
+        """The training, if its method takes the optimisers' steps."""
+        training = self.takeover.training
+        return training if isinstance(training, SteppedTraining) else None
 
     @contextmanager
     def _being_busy(self, is_busy: bool = True) -> Iterator[None]:
@@ -112,6 +123,7 @@ class UnchangedScript:
             return prepared
         if not torch.is_grad_enabled():
             self.loaders.note_evaluation()
+            self._note_evaluation()
             return prepared
         first = next(iter(list_tensors((inputs, named))), None)
         seen_size = len(first) if first is not None and first.ndim else None
@@ -120,12 +132,14 @@ class UnchangedScript:
         if self._phase is Phase.IN_BATCH:
             self._training.model.require_backward_grad_sync |= wrapper.require_backward_grad_sync
             self._batches.continue_batch(seen_size)
+            self._hide_model()
         elif any(p.requires_grad for p in wrapper.parameters()):
             # A script may evaluate without no_grad(), and on one rank alone.
             if wrapper.module.training or self._trains_in_eval_mode:
                 self._begin_batch(wrapper.require_backward_grad_sync, seen_size)
             else:
                 self._awaits_backward = True
+                self._note_evaluation()
         was_synced = wrapper in self._in_batch and self._is_synced[wrapper]
         self._is_synced[wrapper] = was_synced or wrapper.require_backward_grad_sync
         self._in_batch.add(wrapper)
@@ -139,8 +153,9 @@ class UnchangedScript:
     def _begin_step(self) -> None:
         with self._being_busy(), unobserved():
             if self.takeover.is_outdated:
-                self.takeover.open_training(self._steps)
-                self._epochs = EpochEnds()
+                self._open_training()
+            if (stepped := self._stepped) is not None:
+                stepped.wait_for_turn(self._count_steps_left())
             self._training.begin_step()
             if (
                 not self._batches.count
@@ -148,10 +163,47 @@ class UnchangedScript:
                 atexit.register(self.close_unless_failing)
         self._batches.begin_step(self._training.model)
 
+    def _open_training(self) -> None:
+        self._close_training()
+        training, self._epochs = self.takeover.open_training(self._steps), EpochEnds()
+        if isinstance(training, SteppedTraining):
+            training.take_missed_step = self._take_missed_step
+            self._looks = Looks(
+                training.model.unwrapped,
+                training.optimizers,
+                self._may_look,
+                self._show_model,
+                self._hide_model,
+                training.run_model.note_load,
+            )
+
+    def _close_training(self) -> None:
+        if self.takeover.training is None:
+            return
+        if self._looks is not None:
+            self._looks.close()
+        with self._being_busy():
+            self.takeover.close()
+        self._phase, self._looks = Phase.BETWEEN_STEPS, None
+        self.takeover.records.has_own_model = False
+
+    def _count_steps_left(self) -> float:
+        """Return the steps after the next one in this epoch, as far as that is known."""
+        current = self.loaders.training
+        if current is None or current.length is None or current.used >= current.length:
+            return math.inf
+        return (current.length - current.used - 1) / max(self._batches.count, 1)
+
     def _begin_batch(self, is_averaged: bool, seen_size: int | None = None) -> None:
+        if (stepped := self._stepped) is not None and not self.takeover.has_new_wrapper:
+            with self._being_busy(), unobserved():
+                if stepped.needs_restart():
+                    self._close_training()
         if self._phase is Phase.BETWEEN_STEPS:
             self._begin_step()
         self._phase, self._awaits_backward = Phase.IN_BATCH, False
+        self._has_eval_gradient = False
+        self._training.begin_batch()
         self._training.model.require_backward_grad_sync = is_averaged
         self._batches.begin_batch(self._training, seen_size)
 
@@ -167,9 +219,11 @@ class UnchangedScript:
         if not self._is_busy:
             self.has_backward = True
             self._begin_late_batch()
-        if self._is_busy or self._phase is Phase.BETWEEN_STEPS:
+        if self._is_busy or self._phase is Phase.BETWEEN_STEPS or self._has_eval_gradient:
             return backward(tensors, grad_tensors, *more, **named)
         roots, ends_batch = list_tensors(tensors), self._phase is Phase.IN_BATCH
+        if ends_batch:
+            self._hide_model()
         with (
             self._being_busy(),
             self._batches.going_backward(roots, grad_tensors, ends_batch) as own,
@@ -182,6 +236,9 @@ class UnchangedScript:
         self._phase, training = Phase.AFTER_BACKWARD, self._training
         self._in_batch.clear()
         training.end_backward()
+        is_averaged = ends_batch and training.model.require_backward_grad_sync
+        if is_averaged and (stepped := self._stepped) is not None:
+            stepped.count_batch()
         if ends_batch and not isinstance(training.pacer, BatchPacer | None):
             training.pacer.end_share()
         updates_by_hand = len(training.model) and not training.optimizers
@@ -192,6 +249,9 @@ class UnchangedScript:
     def _begin_late_batch(self) -> None:
         """Begin the batch of a backward pass that no forward pass has announced, if it has one."""
         if self._phase is Phase.IN_BATCH:
+            return
+        if self._awaits_backward and self.takeover.takes_steps:  # a step shows that it trains
+            self._has_eval_gradient = True
             return
         self._trains_in_eval_mode |= self._awaits_backward
         # Under Lightning's manual optimisation, one forward pass has several backward passes.
@@ -228,6 +288,7 @@ class UnchangedScript:
                 with self._being_busy():
                     step(optimizer)
                 return loss
+            self._trains_in_eval_mode |= self._has_eval_gradient
             self._begin_batch(is_averaged=False)
         if optimizer not in self._training.optimizers:
             problem = "two optimisers have the same parameters, or one is created within a step"
@@ -280,17 +341,30 @@ class UnchangedScript:
         if self._phase is Phase.AFTER_BACKWARD:  # else it shares another optimiser's mean
             self._take_step(self._training.step, optimizer)
 
-    def skip_step(self, optimizer: Optimizer, only_optimizer: bool = False) -> None:
-        """Count a step whose gradient this rank drops, since the other ranks may take theirs."""
+    def _note_overflow(self, optimizer: Optimizer) -> None:
+        """Count a step that GradScaler has left out, unless only other ranks can show that."""
         if self._is_busy or self._phase in (Phase.BETWEEN_STEPS, Phase.IN_BATCH):
             return
-        takeover, training = self.takeover, self._training
-        if only_optimizer and not (takeover.takes_steps and len(training.optimizers) == 1):
-            return
+        training = self._training
         own = optimizer.param_groups[0]["params"][0]  # a library may have wrapped the optimiser
         for known in training.optimizers:
-            if any(p is own for group in known.param_groups for p in group["params"]):
+            if not any(p is own for group in known.param_groups for p in group["params"]):
+                continue
+            if (stepped := self._stepped) is not None and len(training.optimizers) == 1:
+                stepped.note_overflow()
+            else:
                 self._take_step(training.skip_step, known)
+
+    def _take_missed_step(self) -> None:
+        """Pass without a gradient through a step that other ranks have taken."""
+        training = self._training
+        if self._phase is Phase.BETWEEN_STEPS:
+            with self._being_busy(), unobserved():
+                training.begin_step()
+        for optimizer in training.optimizers:
+            self._take_step(training.skip_step, optimizer, is_missed=True)
+            if self._phase is Phase.BETWEEN_STEPS:
+                return
 
     def run_scaler_step[T](
         self,
@@ -305,10 +379,15 @@ class UnchangedScript:
         calls = self._step_calls
         result = step(scaler, optimizer, *given, **named)
         if self._step_calls == calls:
-            self.skip_step(optimizer)
+            self._note_overflow(optimizer)
         return result
 
-    def _take_step(self, step: Callable[[Optimizer, StepSize], bool], optimizer: Optimizer) -> None:
+    def _take_step(
+        self,
+        step: Callable[[Optimizer, StepSize], bool],
+        optimizer: Optimizer,
+        is_missed: bool = False,
+    ) -> None:
         self._step_calls += 1
         current = self.loaders.training
         size = StepSize(self._batches.count, None if current is None else current.batch_size)
@@ -318,6 +397,8 @@ class UnchangedScript:
             if step(optimizer, size):
                 self._phase = Phase.BETWEEN_STEPS
                 self._end_step()
+                if not is_missed and current is not None and current.used == current.length:
+                    self._end_epoch(Stage.LAST_STEP)
 
     def _check_synced(self, optimizer: Optimizer) -> None:
         local = [wrapper for wrapper, is_synced in self._is_synced.items() if not is_synced]
@@ -329,19 +410,16 @@ class UnchangedScript:
         training, records, epochs = self._training, self.takeover.records, self._epochs
         training.model.require_backward_grad_sync = False
         self._steps += 1
-        records.has_own_model = training.has_own_models
+        self._has_eval_gradient = False
+        records.has_own_model = self._stepped is not None and self._stepped.has_own_models
         training.end_step()
-        is_timed = self.takeover.launch is not None and self.takeover.launch.is_calibrated
-        takes_means = training.has_own_buffers and not is_timed
-        if (takes_means or self._batches.is_balanced) and epochs.follow_step(self.loaders.training):
+        if self._looks is not None:
+            self._looks.end_step()
+        if self._batches.is_balanced and epochs.follow_step(self.loaders.training):
             self._batches.check_pass(epochs, training.model)
         if self._steps == 1:
             self._report_takeover()
-        self._batches.end_step(has_ended := epochs.take_end())
-        may_differ = training.has_own_models or any(True for _ in training.model.buffers())
-        if has_ended and takes_means and may_differ:
-            training.adopt_mean()
-            records.has_own_model = False
+        self._batches.end_step(epochs.take_end())
 
     def _report_takeover(self) -> None:
         takeover, training = self.takeover, self._training
@@ -359,34 +437,65 @@ class UnchangedScript:
             lines = [f"{takeover.name} has taken over the gradients of {models}."]
         else:
             lines = [f"{takeover.name} has taken over {models} and the steps of {optimizers}."]
-        current = self._epochs.agreed
-        if training.has_own_models and current is not None and current.length:
-            lines.append(f"The ranks take their mean after each epoch's {current.length} batches.")
-        elif training.has_own_models:
-            reason = self._epochs.obstacle or "the loader has no length"
-            lines.append(f"Evaluations and checkpoints have rank 0's own model, since {reason}.")
+        if (stepped := self._stepped) is not None:
+            model = "ranks' mean" if stepped.has_own_models else "shared weights"
+            lines.append(f"Evaluations and checkpoints have the {model}.")
         if self._batches.is_balanced:
             lines.append("Batches may be resized.")
         announce(f"offbeat: {' '.join(lines)}")
+
+    # -- The run's model ---------------------------------------------------------------------------
+
+    def _may_look(self, is_forward: bool) -> bool:
+        is_training = is_forward and self._phase is Phase.IN_BATCH and torch.is_grad_enabled()
+        return not (self._is_busy or self._is_in_forward or is_training)
+
+    def _note_evaluation(self) -> None:
+        """Note a wrapper's forward pass that is not for training."""
+        if self._looks is not None:
+            self._is_in_forward = False
+            self._looks.look(is_forward=True)
+            self._is_in_forward = True
+
+    def _show_model(self) -> None:
+        if (stepped := self._stepped) is not None:
+            with self._being_busy(), unobserved():
+                is_shown = stepped.run_model.show(self._phase is Phase.BETWEEN_STEPS)
+            self.takeover.records.has_own_model = stepped.has_own_models and not is_shown
+
+    def _hide_model(self) -> None:
+        if (stepped := self._stepped) is not None:
+            stepped.run_model.hide()
+
+    def _enter_call(self, has_all_ranks: bool) -> None:
+        if (stepped := self._stepped) is not None and not self._is_busy:
+            with self._being_busy(), unobserved():
+                stepped.enter_call(has_all_ranks)
+
+    def prepare_wrapping(self, module: torch.nn.Module) -> None:
+        """Before DDP sends rank 0's weights of a ``module``, make them the run's."""
+        if self._stepped is not None and self.takeover.trains(module):
+            self._close_training()
+        self._enter_call(has_all_ranks=True)
+
+    def _end_loop(self) -> None:
+        if not self._is_busy and self._phase in (Phase.BETWEEN_STEPS, Phase.AFTER_BACKWARD):
+            with self._being_busy(), unobserved():
+                self._end_epoch(Stage.LOOP_END)
+
+    def _end_epoch(self, stage: Stage) -> None:
+        if (stepped := self._stepped) is not None and stepped.end_epoch(stage):
+            self._phase = Phase.BETWEEN_STEPS  # a gradient that is left over counts in the next
+            self.takeover.records.has_own_model = False
 
     # -- The end -----------------------------------------------------------------------------------
 
     def close_unless_failing(self) -> None:
         """End the training on all ranks. A rank that fails must not wait for the others."""
-        takeover, records = self.takeover, self.takeover.records
         error = sys.exception() or getattr(sys, "last_value", None)
         has_failed = error is not None and not (isinstance(error, SystemExit) and not error.code)
-        if takeover.training is None or has_failed or not dist.is_initialized():
-            return
-        if records.has_own_model and self._epochs.agreed is not None and not dist.get_rank():
-            log.warning(
-                "offbeat: the script has ended within an epoch, so what it has evaluated or saved "
-                "since the last epoch is rank 0's own model, and not the ranks' mean."
-            )
-        records.note_last_model()
-        self._phase = Phase.BETWEEN_STEPS
-        with self._being_busy():
-            takeover.close()
+        if not has_failed and dist.is_initialized():
+            self._close_training()
 
 
 _NO_OPTIMIZER = Optimizer([torch.empty(0, device="cpu")], {})

@@ -43,6 +43,7 @@ class ScriptCalls:
         obstacle: Why the batches cannot be resized; or "".
         first_size: The size of the script's batches during its first step, and otherwise None.
         size: That of this rank's last batch, once any rank's may be resized; before that None.
+        on_call: Is called before each call, with whether all ranks make it.
         is_timed: Whether the script is within a batch, whose time must leave out these calls.
     """
 
@@ -56,6 +57,7 @@ class ScriptCalls:
         self.first_size: int | None = None
         self.size: int | None = None
         self.is_timed = False
+        self.on_call: Callable[[bool], None] = lambda has_all_ranks: None
 
     @property
     def obstacle(self) -> str:
@@ -89,6 +91,7 @@ class ScriptCalls:
         if waits:
             wait_for_gpu()
         began_s = clock.read_s()
+        self.on_call(call.group.size() == dist.get_world_size() and name not in ("send", "recv"))
         if call.tensors and "alltoall" not in name:
             self._check_shape(name, call)
         yield

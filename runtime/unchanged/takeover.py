@@ -30,7 +30,11 @@ from offbeat.runtime.experiment.components import make_part
 from offbeat.runtime.experiment.training import is_all_reduce_sgd
 from offbeat.runtime.unchanged.records import ScriptRecords
 from offbeat.runtime.unchanged.replicated import AveragedTraining
-from offbeat.runtime.unchanged.stepped import SteppedTraining, find_optimizer_obstacle
+from offbeat.runtime.unchanged.stepped import (
+    SteppedTraining,
+    equalize_start,
+    find_optimizer_obstacle,
+)
 from offbeat.runtime.unchanged.torch_ddp import (
     CommHook,
     TorchDDPTraining,
@@ -72,6 +76,7 @@ class Takeover:
         self.name = "ddp" if self.is_ddp else get_method_name(method)
         is_all_reduce = is_all_reduce_sgd(method) and method.optimizer_use == "mean"
         self.takes_steps = not is_all_reduce
+        self._has_own_models = self._has_trained = False
         self._wrappers: weakref.WeakKeyDictionary[DistributedDataParallel, WrapperInfo] = (
             weakref.WeakKeyDictionary()
         )
@@ -217,6 +222,11 @@ class Takeover:
         self._optimizers[optimizer] = None
         self._has_new_optimizer = True
 
+    def trains(self, module: torch.nn.Module) -> bool:
+        """Return whether the current training has one of a module's parameters."""
+        known = set(map(id, self.training.model.parameters() if self.training else ()))
+        return not known.isdisjoint(map(id, module.parameters()))
+
     def is_of_model(self, optimizer: Optimizer) -> bool:
         """Return whether an optimiser trains a wrapped module, and not something of this rank's."""
         if self.training is not None and optimizer in self.training.optimizers:
@@ -253,9 +263,8 @@ class Takeover:
         return not self.is_ddp and any(p.requires_grad for p in self._frozen)
 
     def open_training(self, first_step: int) -> Training:
-        """End the last training, and start one for the script's present models and optimisers."""
-        if self.training is not None:
-            self.close()
+        """After ``close``, start a training for the script's present models and optimisers."""
+        if self._has_trained:
             gc.collect()  # so that all ranks have forgotten the same models
         optimizers = self._list_optimizers()
         with self._unfreezing(optimizers):
@@ -263,6 +272,9 @@ class Takeover:
             model = WrappedModels(wrappers, keeps_wrappers=self._has_island and not self.is_ddp)
             self._frozen = [p for one in self._wrappers for p in one.parameters()]
             self._frozen = [p for p in self._frozen if not p.requires_grad]
+            if self._has_trained and self.takes_steps:
+                equalize_start(model, optimizers, self._has_own_models)
+            self._has_trained = True
             self.training = self._make_training(model, optimizers, first_step)
         self.has_new_wrapper = self._has_new_optimizer = False
         return self.training
@@ -300,13 +312,17 @@ class Takeover:
             return AveragedTraining(model, optimizers, arguments, group, records, first_step)
         if problem := find_optimizer_obstacle(optimizers, model):
             raise self.make_refusal(problem, "allreduce")
-        return SteppedTraining(model, optimizers, arguments, group, records, first_step)
+        training = SteppedTraining(model, optimizers, arguments, group, records, first_step)
+        self._has_own_models = training.has_own_models
+        return training
 
     def close(self) -> None:
         """End the training, if there is one. All ranks must call this."""
-        training, self.training = self.training, None
-        if training is not None:
-            training.close()
+        try:
+            if self.training is not None:
+                self.training.close()
+        finally:
+            self.training = None
 
 
 register_own_hook = DistributedDataParallel.register_comm_hook  # before it is patched

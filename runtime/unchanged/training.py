@@ -6,7 +6,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from torch import nn
+from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
@@ -28,11 +28,25 @@ class WrappedModels(nn.ModuleList):
 
     Attributes:
         require_backward_grad_sync: Whether DDP would average in the next backward pass.
+        unwrapped: The modules that the script has passed to DDP.
     """
 
     def __init__(self, wrappers: Sequence[DistributedDataParallel], keeps_wrappers: bool) -> None:
         super().__init__(one if keeps_wrappers else one.module for one in wrappers)
         self.require_backward_grad_sync = False
+        self.unwrapped = tuple(one.module for one in wrappers)
+        self._broadcasting = [
+            (one.module, one.parameters_to_ignore) for one in wrappers if one.broadcast_buffers
+        ]
+
+    def list_shared_buffers(self) -> list[Tensor]:
+        """Return the memory of the buffers that DDP would take from rank 0."""
+        return [
+            buffer.data
+            for module, ignored in self._broadcasting
+            for name, buffer in module.named_buffers()
+            if name not in ignored and not buffer.is_sparse
+        ]
 
 
 class Training(ABC):
@@ -45,12 +59,9 @@ class Training(ABC):
         model: The script's wrapped modules.
         optimizers: Those that train them.
         pacer: Gives the batches their emulated times, or measures their real ones.
-        has_own_models: Whether the ranks' weights differ between two epochs.
-        has_own_buffers: Whether their buffers do, which DDP would broadcast.
     """
 
     pacer: BatchPacer | BatchTimer | None = None
-    has_own_models = has_own_buffers = False
 
     def __init__(self, model: WrappedModels, optimizers: Sequence[Optimizer]) -> None:
         self.model = model
@@ -62,6 +73,9 @@ class Training(ABC):
     @abstractmethod
     def begin_step(self) -> None:
         """Prepare the model for the first forward pass of a step."""
+
+    def begin_batch(self) -> None:
+        """Prepare the model for a batch of that step."""
 
     def end_backward(self) -> None:
         """Note that a backward pass has returned."""
@@ -77,9 +91,6 @@ class Training(ABC):
     @abstractmethod
     def end_step(self) -> None:
         """Count a complete step."""
-
-    def adopt_mean(self) -> None:
-        """Give all ranks the same weights and buffers."""
 
     def close(self) -> None:
         """End the training, and leave a plain model and plain optimisers."""

@@ -28,9 +28,13 @@ class Sketch(NamedTuple):
 
 
 class Sketcher:
-    """Reads every entry of the ``tensors``, through views that last until their memory changes."""
+    """Reads the ``tensors``, through views that last until their memory changes.
 
-    def __init__(self, tensors: Sequence[Tensor]) -> None:
+    It reads every entry if it ``has_checksums``, and otherwise only the samples.
+    """
+
+    def __init__(self, tensors: Sequence[Tensor], has_checksums: bool = True) -> None:
+        self._has_checksums = has_checksums
         self._tensors = tensors
         self._places: list[tuple[int, int]] = []
 
@@ -64,7 +68,7 @@ class Sketcher:
         self._products = []
         parts = [(0, zero)]
         for index, flat in enumerate(flats):
-            if len(flat) <= SAMPLED_ENTRIES:
+            if len(flat) <= SAMPLED_ENTRIES or not self._has_checksums:
                 continue
             if (count := len(flat) // BLOCK_ENTRIES) >= MIN_BLOCKS:
                 blocks, flat = flat[: count * BLOCK_ENTRIES], flat[count * BLOCK_ENTRIES :]

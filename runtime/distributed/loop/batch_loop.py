@@ -192,7 +192,8 @@ class BatchLoop:
         self._step_size.batches = size
         deal = self.dealer.deal_step(StepRequest(loader, size, is_divided, is_equal))
         self.position.counts_calls = self.position.is_in_step = True
-        is_complete = deal.is_lock_step
+        # An unchanged script leaves a step only if it has not stepped, and takes it later.
+        is_complete = deal.is_lock_step and not self._setup.is_unchanged
         pacer = None if self._setup.is_unchanged else self._connection.pacer
         try:
             with closing(deal.shares):
@@ -208,8 +209,8 @@ class BatchLoop:
                             pacer.end_share()
             is_complete = True
         finally:
+            self.position.is_in_step &= not (is_complete or self._setup.is_unchanged)
             if is_complete:
-                self.position.is_in_step = False
                 self.position.step += 1
                 self.publish(may_wait=True)
 

@@ -22,6 +22,7 @@ from offbeat.runtime.distributed.rounds.notes import (
     Speed,
     merge_batches,
 )
+from offbeat.runtime.distributed.rounds.shared_schedule import SharedSchedule
 from offbeat.runtime.distributed.rounds.updates import HandedTransfer, RoundTimes, Updates
 
 if TYPE_CHECKING:
@@ -64,13 +65,20 @@ class GradientUpdates(Updates[GradientDetail]):
         me: This replica's index.
         layout: The sizes, compressor and device of a gradient.
         dtype: The type of a gradient's entries.
+        schedule: Chooses the settings of each step. Otherwise they are the furthest script's.
 
     Attributes:
         has_mixed_weights: Whether a round had gradients with and without a number of samples.
     """
 
     def __init__(
-        self, method: "AsyncAllReduce", replicas: int, me: int, layout: Layout, dtype: np.dtype
+        self,
+        method: "AsyncAllReduce",
+        replicas: int,
+        me: int,
+        layout: Layout,
+        dtype: np.dtype,
+        schedule: SharedSchedule | None = None,
     ) -> None:
         self.layouts = [layout]
         self.report_lengths = {len(NO_REPORT)}
@@ -78,6 +86,7 @@ class GradientUpdates(Updates[GradientDetail]):
         self._method = method
         self._me = me
         self._dtype = dtype
+        self._schedule = schedule
         self._transfer = HandedTransfer()
         self._round = GradientRound(method, replicas, [me], self._transfer, owns_results=True)
         self._own = self._round.contributors[me]
@@ -135,6 +144,9 @@ class GradientUpdates(Updates[GradientDetail]):
         self._speeds = {node: self._speeds.get(node, UNKNOWN_SPEED) for node in notes}
         if leads_s := [note.lead_s for note in sent.values() if 0 < note.lead_s < math.inf]:
             self._lead_s = median_high(leads_s)
+        if self._schedule is not None:
+            for node, info in ((node, info) for node, note in sent.items() for info in note.infos):
+                self._schedule.add_gradient(node, info)
         mean = None
         if sent:
             self._own.was_in_time = self._me in sent
@@ -163,7 +175,10 @@ class GradientUpdates(Updates[GradientDetail]):
         if mean is None:
             return None
         held, self._held = self._held, []
-        return Step(mean, GradientDetail(merge_batches(held, is_complete), dict(self._speeds)))
+        info = merge_batches(held, is_complete)
+        if self._schedule is not None:
+            info.settings = self._schedule.find_settings()
+        return Step(mean, GradientDetail(info, dict(self._speeds)))
 
     def find_deadline_s(self, times: RoundTimes) -> float:
         start_s = _find_start_s(times)

@@ -73,6 +73,8 @@ class RoundMailbox:
             but each has a ``mean``, which may be None.
         batch_began_s: The time at which the script's current batch began; None between batches.
         failure: The error that has ended the thread, for the script to raise.
+        has_bounded_lead: Whether the scripts of an asynchronous method stay within some steps of
+            each other. That bounds the means too, so no round waits for room or for a script.
         changed: The lock, which is notified when a round ends or fails.
     """
 
@@ -86,12 +88,13 @@ class RoundMailbox:
     outcomes: deque[Any] = field(default_factory=deque)
     batch_began_s: float | None = None
     failure: Exception | None = None
+    has_bounded_lead: bool = False
     changed: threading.Condition = field(default_factory=threading.Condition)
 
     @property
     def is_full(self) -> bool:
         """Whether there is no memory for another mean."""
-        if len(self.outcomes) < self.max_means:
+        if self.has_bounded_lead or len(self.outcomes) < self.max_means:
             return False
         with self.changed:
             return sum(outcome.mean is not None for outcome in self.outcomes) >= self.max_means

@@ -27,6 +27,7 @@ from offbeat.runtime.distributed.rounds.notes import (
     RoundNote,
     Speed,
 )
+from offbeat.runtime.distributed.rounds.shared_schedule import SharedSchedule
 from offbeat.runtime.distributed.rounds.updates import RoundTimes, Updates
 from offbeat.runtime.experiment.script_server import Trace
 
@@ -161,13 +162,14 @@ class GatherUpdates(ServerUpdates):
     """AsGrad's part on the round thread. It sends a gradient of ``nbytes`` to all ``replicas``.
 
     As on a real server, a stale gradient is applied with the current learning rate. That is the
-    rate of the script that has come furthest since the last meeting.
+    rate of the script that has come furthest since the last meeting, or that of the ``schedule``.
     """
 
-    def __init__(self, replicas: int, nbytes: int) -> None:
+    def __init__(self, replicas: int, nbytes: int, schedule: SharedSchedule | None = None) -> None:
         super().__init__(Layout(None, (), is_addressed=True))
         self._replicas = replicas
         self._nbytes = nbytes
+        self._schedule = schedule
         self._furthest: BatchInfo | None = None
 
     def _wrap_values(self, values: NDArray) -> RoundValues:
@@ -181,6 +183,10 @@ class GatherUpdates(ServerUpdates):
             frames.append(frame := finished.messages.get(result.replica, np.empty(0, np.uint8)))
             if len(frame) != self._nbytes:
                 raise PeerError(f"a gradient has {len(frame)} bytes, not {self._nbytes}")
+            if self._schedule is not None:
+                self._schedule.add_gradient(result.replica, info)
+                info.settings = self._schedule.find_settings()
+                continue
             if self._furthest is None or info.run_step >= self._furthest.run_step:
                 self._furthest = info
             info.run_step, info.settings = self._furthest.run_step, self._furthest.settings

@@ -49,11 +49,11 @@ class EditDetector:
     It compares sketches (samples and checksums) of the parameters, on their device.
     """
 
-    def __init__(self, parameters: LoopParameters) -> None:
+    def __init__(self, parameters: LoopParameters, has_checksums: bool = True) -> None:
         self._trainable = list(parameters.trainable.values())
         self._device = parameters.device
         self._parameters = parameters
-        self._sketcher = Sketcher(self._trainable)
+        self._sketcher = Sketcher(self._trainable, has_checksums)
         self._before = self._after = self._sketcher.sketch()  # before and after the last step
         self._was_edited = torch.zeros(len(self._trainable), dtype=torch.bool, device=self._device)
         self._is_replaced = torch.zeros_like(self._was_edited)
@@ -104,6 +104,19 @@ class EditDetector:
         if not (_have_same_shapes(now, after) and torch.equal(now.samples, after.samples)):
             return True
         return bool((self._measure_checksums(now) > 0).any())
+
+    def finds_replaced(self) -> bool:
+        """Return whether ``begin_step`` would now find a replaced parameter."""
+        before = self._before, self._after, self._was_edited, self._is_replaced, self._is_first
+        self._is_replaced = torch.zeros_like(self._is_replaced)
+        self.begin_step()
+        is_replaced = bool(self._is_replaced.any())
+        self._before, self._after, self._was_edited, self._is_replaced, self._is_first = before
+        return is_replaced
+
+    def read_samples(self) -> Tensor:
+        """Return some entries of each parameter, as they are now."""
+        return self._sketcher.sketch().samples
 
     def take_replaced(self) -> set[int]:
         """Return the indices of the parameters that were replaced since the last call."""

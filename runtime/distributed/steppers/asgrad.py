@@ -101,6 +101,7 @@ class AsGradStepper(LateGradientStepper[ServerDetail]):
         self._keeps_starts = self._looks_ahead or self._model is not None  # across a meeting
         self._saved_starts: dict[str, Any] = {}
         self._job_began_s = clock.read_s()
+        self._run_steps = [-1] * rounds.replicas  # of each replica's latest result
         with self._naming_method():
             status = connection.board.own
             self._server = ReplicatedServer(
@@ -122,7 +123,7 @@ class AsGradStepper(LateGradientStepper[ServerDetail]):
         queue_bytes = rounds.mailbox.max_means * partition.d * dtype.itemsize
         round_bytes = max(rounds.replicas * partition.nbytes, 1)
         rounds.mailbox.max_means = max(queue_bytes // round_bytes, MIN_QUEUE)
-        rounds.use_updates(GatherUpdates(rounds.replicas, partition.nbytes))
+        rounds.use_updates(GatherUpdates(rounds.replicas, partition.nbytes, self._schedule))
         self._full_weight = FullWeight(setup.parameters, divider, self._looks_ahead)
         # A GPU would encode on the stream of the backward pass. ``balance`` and an island change
         # the gradient at its end.
@@ -278,7 +279,8 @@ class AsGradStepper(LateGradientStepper[ServerDetail]):
         if self._early is not None:
             self._early.wait()
         values = self._processes.join_vector(self._copy.complete_vector().to(self._device))
-        was_edited = self._start_restoring()  # so that the wait for the frame covers it
+        with self._writing:
+            was_edited = self._start_restoring()  # so that the wait for the frame covers it
         model = list(map(get_local, self._trainable))
         rounds.queue_check(model, values)
         earlier_frames = self._frames.sent
@@ -307,14 +309,23 @@ class AsGradStepper(LateGradientStepper[ServerDetail]):
         del values, data, source, payload
         self._sample = self._sample_model()  # an edit before this batch is part of the model by now
         must_wait = is_in_batch or job == NO_JOB or self._loop_thread is None
-        if self._setup.is_unchanged:  # it may evaluate, save or edit the model after any step
+        if self._setup.is_unchanged:  # it may save or edit the model after any step
             rounds.wait_for_rounds(needed)
+            if not is_in_batch:
+                rounds.wait_until(lambda: self.has_job or self._have_all_sent(report.run_step))
             self._met_sample = self._sample_all_weights()
         elif must_wait:
             rounds.wait_for_rounds(needed)
         else:
             self.hurry()
         self._job_began_s = clock.read_s()
+
+    def _have_all_sent(self, run_step: int) -> bool:
+        """Return whether no rank with as many batches as this one is still to finish a job.
+
+        Those that have the jobs may then be waiting for this one in a collective call.
+        """
+        return min(self._run_steps) >= run_step
 
     def _warn_of_unassigned_batch(self, job: int) -> None:
         if self._loop_thread is None and (job == NO_JOB or self._server.get_start(job)):
@@ -348,6 +359,7 @@ class AsGradStepper(LateGradientStepper[ServerDetail]):
             self._drop_outdated_starts()
         frames = iter(() if mean is None else mean.split(max(self._partition.nbytes, 1)))
         for result in detail.results:
+            self._run_steps[result.replica] = result.report.run_step
             if result.info is None:
                 with self._naming_method():
                     server.add_result(result)

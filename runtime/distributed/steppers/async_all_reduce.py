@@ -59,7 +59,7 @@ class AsyncAllReduceStepper(LateGradientStepper[GradientDetail]):
         self.claims_ahead = bool(method.usual_delay)
         layout = setup.describe_gradients(self._processes.shapes, is_compressed=True)
         self._updates = GradientUpdates(
-            method, rounds.replicas, rounds.index, layout, self._processes.dtype
+            method, rounds.replicas, rounds.index, layout, self._processes.dtype, self._schedule
         )
         rounds.use_updates(self._updates)
         self._early = EarlySender(self._copy, rounds, connection, divider, self._expect_payload)
@@ -92,6 +92,10 @@ class AsyncAllReduceStepper(LateGradientStepper[GradientDetail]):
         # With offloading, no copy of the gradient may be on the device during the backward pass.
         if not self._setup.offloads_gradients:
             self._early.expect_batch()
+
+    def leave_step(self) -> None:
+        super().leave_step()
+        self._clipping.take()
 
     def count_samples(self, samples: int | None) -> None:
         self._samples += samples or 0
@@ -196,7 +200,8 @@ class AsyncAllReduceStepper(LateGradientStepper[GradientDetail]):
         values = self._processes.collect(local)
         compute_s = clock.read_s() - rounds.free_s + spare_s
         gradient = Gradient(values, version, compute_s, round(weight.relative))
-        self._restore_exact()
+        with self._writing:
+            self._restore_exact()
         # A rank that has stalled catches up first, because afterwards the rounds expect it again.
         rounds.catch_up()
         handover = Handover(GradientPayload(gradient, info, speed, weight.factor, lead_s))

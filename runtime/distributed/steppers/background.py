@@ -116,7 +116,7 @@ class BackgroundThread:
         connection, stepper = self._connection, self._stepper.current
         if connection.transport.device.type != "cpu" or connection.ranks.is_in_island:
             return
-        if not isinstance(stepper, RoundStepper):
+        if not isinstance(stepper, RoundStepper) or not stepper.relays_skipped_steps:
             return
         # The others also begin a round just after the collective has ended for them. So the stall
         # must last from one poll to the next, and only a long one is served at full speed.

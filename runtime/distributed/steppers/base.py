@@ -141,6 +141,22 @@ class Stepper(ABC):
         """Return a context in which backward passes do not communicate."""
         return nullcontext()
 
+    def leave_step(self) -> None:
+        """Forget the backward passes since the last step, on which the script has not stepped."""
+
+    def accept_edits(self, is_replaced: bool) -> None:
+        """Before a meeting, take the script's changes of the weights for a part of the training.
+
+        With ``is_replaced``, the method is about to end, and its own weights no longer matter.
+        """
+
+    def read_own_model(self, read_parameters: Callable[[], Tensor]) -> tuple[int, Tensor]:
+        """Return the shared steps that this replica has applied, and its weights on the host.
+
+        Any thread may call this. ``read_parameters`` returns a copy of what the parameters hold.
+        """
+        return 0, read_parameters()
+
     def begin_step(self) -> None:
         """Prepare a step of the model, before its first optimiser steps."""
 
@@ -258,6 +274,11 @@ class RoundStepper(Stepper):
             self._exchange_start(self._differs_from_start())
         else:
             self._join_round()
+
+    @property
+    def relays_skipped_steps(self) -> bool:
+        """Whether the background thread may do so. An unchanged script takes such steps itself."""
+        return not self._setup.is_unchanged
 
     def relay_exchange(self, kind: str) -> None:
         """Make up for a step that the script has skipped, on the background thread.

@@ -525,8 +525,13 @@ class LocalStepGossipStepper(GossipStepper):
 
 
 class GradientGossipStepper(GossipStepper):
-    """Passes each gradient to the method, which steps by its own rule or the user's optimiser."""
+    """Passes each gradient to the method, which steps by its own rule or the user's optimiser.
 
+    Attributes:
+        edit_gradients: Is called before the optimiser steps on the method's estimate.
+    """
+
+    edit_gradients: Callable[[], None] | None = None
     _tracked_step: TrackedStep | None = None
     _was_modified: Tensor | bool = False  # on a GPU, it is read from time to time
 
@@ -535,9 +540,17 @@ class GradientGossipStepper(GossipStepper):
         if self._optimizer is None:
             return settings
         self._tracked_step = TrackedStep(
-            self._optimizer, self._optimizers, self._parameters, self.changed_steps
+            self._optimizer,
+            self._optimizers,
+            self._parameters,
+            self.changed_steps,
+            self._edit_estimate,
         )
         return replace(settings, mean_optimizer=self._tracked_step)
+
+    def _edit_estimate(self) -> None:
+        if self.edit_gradients is not None:
+            self.edit_gradients()
 
     def _load_point(self) -> None:
         self._unwritten = set(self._optimizers.frozen)

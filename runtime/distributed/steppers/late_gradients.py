@@ -8,6 +8,7 @@ behind until the replicas meet.
 
 import threading
 from abc import abstractmethod
+from collections.abc import Callable
 from contextlib import nullcontext
 from typing import Any
 
@@ -18,6 +19,7 @@ from offbeat.runtime.distributed.checks.sketches import SAMPLED_ENTRIES
 from offbeat.runtime.distributed.model.parameters import sample_entries
 from offbeat.runtime.distributed.rounds.contract import RoundMethod, RoundsOpener
 from offbeat.runtime.distributed.rounds.notes import DENSE, MISSING, OVERFLOW, BatchInfo
+from offbeat.runtime.distributed.rounds.shared_schedule import SharedSchedule
 from offbeat.runtime.distributed.state.context import ReplicaContext
 from offbeat.runtime.distributed.state.state_dicts import Entry
 from offbeat.runtime.distributed.steppers.anchors import ROUNDING
@@ -57,6 +59,9 @@ class LateGradientStepper[DetailT](Stepper, RoundMethod[DetailT]):
         self._reached: dict[int, int | None] = {}
         self._layouts: dict[int, int] = {}  # describes gradients that are not handed over yet
         self._has_sent = False  # whether the current step has handed over a gradient
+        self._writing = threading.RLock()  # held while the weights change, or ``_exact`` does
+        self._applied_steps = 0
+        self._schedule = SharedSchedule(self.rounds.replicas) if setup.is_unchanged else None
 
     # -- Between batches -------------------------------------------------------------------------
 
@@ -67,11 +72,30 @@ class LateGradientStepper[DetailT](Stepper, RoundMethod[DetailT]):
         self._loop_thread = threading.get_ident()
         if has_batch and self._reached:
             return  # the script accumulates gradients
-        self._restore_exact()
+        with self._writing:
+            self._restore_exact()
         self.rounds.catch_up()
         if has_batch:
-            self._prepare_batch()
+            with self._writing:
+                self._prepare_batch()
         self.rounds.expect_batch(has_batch)
+
+    def leave_step(self) -> None:
+        if self._reached:
+            self._reached.clear()
+            self.rounds.send_early(None)
+
+    def accept_edits(self, is_replaced: bool) -> None:
+        if is_replaced:
+            self._exact = None
+        elif self._exact is None:
+            self._sample = self._sample_model()
+
+    def read_own_model(self, read_parameters: Callable[[], Tensor]) -> tuple[int, Tensor]:
+        with self._writing:
+            exact = self._exact
+            weights = read_parameters() if exact is None else exact.to("cpu", copy=True)
+            return self._applied_steps, weights
 
     @abstractmethod
     def _prepare_batch(self) -> None:
@@ -153,8 +177,9 @@ class LateGradientStepper[DetailT](Stepper, RoundMethod[DetailT]):
         self._parameters.reshard()
         self._check_not_resized()
         is_edited = self._is_meeting and self._is_edited()
-        with self._parameters.preserved() if is_edited else nullcontext():
+        with self._writing, self._parameters.preserved() if is_edited else nullcontext():
             self.steps.step(gradient, info)
+            self._applied_steps += 1
         if not is_edited:
             self._sample = self._sample_model()
 

@@ -1,7 +1,7 @@
 """Lets a gossip method step with the user's optimiser, on a gradient that the method has chosen."""
 
 import weakref
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from typing import TypeVar
 
 import torch
@@ -26,6 +26,7 @@ class TrackedStep:
     A method such as MoTEF tracks the nodes' mean gradient, and has the optimiser step on that
     estimate. The optimiser keeps its own state and schedule. It skips a parameter that has no
     gradient on this rank, if the parameter's tracked gradient is zero too.
+    ``edit_gradients`` is called once the parameters have the estimate as their gradients.
 
     Attributes:
         frozen: The indices of the parameters that must keep their values.
@@ -38,7 +39,9 @@ class TrackedStep:
         optimizers: OptimizerSet,
         parameters: LoopParameters,
         changed_steps: ChangedSteps | None,
+        edit_gradients: Callable[[], None],
     ) -> None:
+        self._edit_gradients = edit_gradients
         self._optimizer = optimizer
         self._optimizers = optimizers
         self._parameters = parameters
@@ -121,6 +124,7 @@ class TrackedStep:
                     copies.append((get_local(p.grad), piece))
             copy_tensors(copies)
             copies.clear()  # frees the gradients once the parameters have their own again
+            self._edit_gradients()
             drop_zero_gradients(self._unused)
             if self._changed_steps is None:
                 self._optimizers.step(optimizer)

@@ -49,6 +49,7 @@ class TicketDealer:
         meetings.after["data"] = self._exchange_batches
         self._has_jobs = context.setup.has_job_queues
         self._meetings_begun = 0
+        self._clock_meeting = -1  # the meeting since which an unchanged script follows the clock
         if self._has_jobs:
             connection.store.compare_set(MEETINGS_KEY, "", "0")
             meetings.before.append(self._begin_meeting)
@@ -94,7 +95,11 @@ class TicketDealer:
         slots = [self.find_own_slot(first + place) for place in places]
         if isinstance(feed, SamplerFeed) and feed.dealer is not None:
             feed.dealer.expect(slots, period=size * len(self._connection.all_ranks))
-        announces_batches = self._has_jobs and self._setup.is_unchanged  # for the look-ahead
+        announces_batches = self._setup.is_unchanged and self._setup.is_asynchronous
+        is_after_warmup = self._stepper.current is self._stepper
+        if announces_batches and is_after_warmup and self._clock_meeting != self._meetings.count:
+            self._clock_meeting = self._meetings.count
+            self._stepper.follow_clock(True)
         if announces_batches:
             self._stepper.expect_step(True)
         try:

@@ -229,7 +229,8 @@ class StoreRounds:
         if mean is not None:
             wait_for_stream(mean.device)  # before the thread's stream reuses its memory
         self.version += 1
-        if self._setup.has_late_gradients and self.version % DIGEST_STEPS == 0:
+        is_due = self._setup.has_late_gradients and self.version % DIGEST_STEPS == 0
+        if is_due and self._setup.keeps_copies_equal:
             self.script.digest = self.check.take_digest(self.version)
 
     def wait_for_rounds(self, rounds: int) -> None:

@@ -38,7 +38,7 @@ class StoreLateGradientStepper(LateGradientStepper):
 
     def check_model(self) -> None:
         """Leave out weights that are swapped in: each rank's moving average is its own."""
-        self.rounds.meetings.check_model(is_comparable=not self._is_edited())
+        self.rounds.meetings.check_model(self._setup.keeps_copies_equal and not self._is_edited())
 
 
 class StoreGradientStepper(StoreLateGradientStepper, AsyncAllReduceStepper):

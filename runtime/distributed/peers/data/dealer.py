@@ -153,7 +153,7 @@ class LedgerDealer:
         return not is_shared or self._stepper.current is not self._stepper
 
     def deal_step(self, request: StepRequest) -> Deal:
-        if not (self._monitor.is_out_of_step or self._setup.is_unchanged):  # after a meeting
+        if not self._monitor.is_out_of_step:  # after a meeting
             self._stepper.follow_clock(True)
         self._monitor.loop = "batches()"
         self._monitor.is_out_of_step = True
@@ -179,7 +179,7 @@ class LedgerDealer:
             except GeneratorExit:
                 if self.is_lock_step:
                     self._stepper.expect_step(False)
-                    if session.applied.version == version:
+                    if session.applied.version == version or self._setup.is_unchanged:
                         state.turn_step, state.unfinished_step = step - 1, step
                     session.script.end_step(state.turn_step == step, is_interrupted=True)
                 raise

@@ -16,6 +16,7 @@ from collections.abc import Mapping
 from offbeat.runtime.allreduce.quorum.attempt import MEAN, PART, RECEIPT
 from offbeat.runtime.allreduce.quorum.rounds import RESULT
 from offbeat.runtime.allreduce.quorum.snapshots import CHUNK
+from offbeat.runtime.distributed.peers.message_kinds import WEIGHTS
 from offbeat.runtime.distributed.rounds.graph_messages import GOSSIP
 from offbeat.runtime.distributed.settings import Setup
 from offbeat.runtime.emulation.batches import Averaging, BatchPacer
@@ -24,7 +25,7 @@ from offbeat.runtime.emulation.protocol import NEVER_NS, Message, to_ns
 from offbeat.runtime.experiment.training import has_gradient_rounds
 from offbeat.runtime.messaging.effects import Send
 
-VALUE_KINDS = PART, MEAN, RESULT, GOSSIP, CHUNK  # their second item grows with the model
+VALUE_KINDS = PART, MEAN, RESULT, GOSSIP, CHUNK, WEIGHTS  # their second item grows with the model
 ROUND_KINDS = PART, MEAN, RECEIPT
 
 
@@ -67,6 +68,8 @@ class MessageCosts:
             message.nbytes += round(self._value_scale * value_bytes) - value_bytes
             message.has_values = value_bytes > 0
         message.is_gossip = send.kind == GOSSIP
+        if send.kind == WEIGHTS and self._pacer.has_free_evaluations:
+            message.nbytes, message.lead_ns = 0, NEVER_NS
         if send.kind not in ROUND_KINDS:
             return
         if self._pacer.averaging is Averaging.REPEATED:

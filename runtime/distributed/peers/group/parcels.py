@@ -17,8 +17,9 @@ from numpy.typing import NDArray
 from offbeat.core import clock
 from offbeat.core.errors import ComputeError, ConfigError
 from offbeat.runtime.allreduce.quorum.rounds import decode_item
-from offbeat.runtime.distributed.peers.group.run_links import PARCEL, RunLinks
+from offbeat.runtime.distributed.peers.group.run_links import RunLinks
 from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings
+from offbeat.runtime.distributed.peers.message_kinds import PARCEL
 from offbeat.runtime.gossip.live.messages import Envelope
 from offbeat.runtime.messaging.effects import Send
 

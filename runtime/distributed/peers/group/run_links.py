@@ -25,6 +25,15 @@ from offbeat.core.logs import Reminder, log
 from offbeat.runtime.allreduce.quorum.rounds import decode_item
 from offbeat.runtime.distributed.peers.fleet.driven import find_emulation
 from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings
+from offbeat.runtime.distributed.peers.message_kinds import (
+    CLOSE,
+    FAREWELL,
+    GREETING,
+    NOTICE,
+    OPEN,
+    PARCEL,
+    WEIGHTS,
+)
 from offbeat.runtime.emulation.machine_links import EmulatedLinks
 from offbeat.runtime.emulation.turns import EmulatedCondition
 from offbeat.runtime.gossip.live.messages import Envelope
@@ -32,8 +41,6 @@ from offbeat.runtime.messaging.effects import Send
 from offbeat.runtime.network.links import CLOSED, LinkEvent, PeerLinks
 from offbeat.runtime.network.peer_sockets import PeerAddress
 
-# The kinds of messages, beside those of the rounds.
-GREETING, FAREWELL, OPEN, CLOSE, PARCEL = "greeting", "farewell", "open", "close", "parcel"
 MAX_ITEM_BYTES = 2**40  # the model is not known yet, and only authorised peers can send
 MAX_START_S = 900.0  # as under torchrun
 NOTICE_S = 1.0  # for the cause of a failure to reach all machines
@@ -68,9 +75,7 @@ class RunLinks:
         self._greeting = msgspec.msgpack.encode(greeting)
         self._peers = set(range(len(launch.names))) - {launch.index}
         self._emulation = find_emulation(launch)
-        self.changed = threading.Condition()
-        if self._emulation is not None:
-            self.changed = EmulatedCondition(self._emulation.scheduler.script)
+        self.changed = self.make_condition()
         self.greetings = {launch.index: greeting}
         self.ended: set[int] = set()
         self._is_formed = not self._peers
@@ -79,6 +84,22 @@ class RunLinks:
         self._error: OffbeatError | None = None  # that keeps the run from forming
         self._channel: StageChannel | None = None
         self._peers_with_channel: set[int] = set()
+        self._notice_readers: dict[int, Callable[[Envelope], None]] = {}
+        self._early_notices: list[Envelope] = []
+
+    def make_condition(self) -> threading.Condition:
+        """Return a condition on which the script can wait, also in an emulation."""
+        if self._emulation is None:
+            return threading.Condition()
+        return EmulatedCondition(self._emulation.scheduler.script)
+
+    def read_notices(self, number: int, read: Callable[[Envelope], None]) -> None:
+        """Pass the notices with this ``number`` to ``read``, also those that have come already."""
+        with self.changed:
+            self._notice_readers[number] = read
+            early, self._early_notices = self._early_notices, []
+            for message in early:
+                self._read_message(message)
 
     def connect(self) -> None:
         """Open the links, and wait until the run has formed."""
@@ -170,6 +191,8 @@ class RunLinks:
             self._is_formed |= self._peers <= self.greetings.keys()
         elif kind == PARCEL:
             self.on_parcel(message)
+        elif kind in (NOTICE, WEIGHTS):
+            self._notice_readers.get(message.number, self._early_notices.append)(message)
         elif kind == FAREWELL and self._is_formed:
             self._note_farewell(node, decode_item(message.items[0], Farewell))
         elif kind in (OPEN, CLOSE):

@@ -129,7 +129,7 @@ class PeerRounds:
         if not is_usable:
             damage = Damage.LOCAL_STEPS if source.local_steps else Damage.GRADIENT
             return HandoverLabel(fault=NOT_FINITE, damage=damage)
-        return HandoverLabel(fingerprint, distance)
+        return HandoverLabel(fingerprint if self._session.compares_models else None, distance)
 
     def catch_up(self) -> None:
         """Do nothing, since the wait for each batch applies the means."""

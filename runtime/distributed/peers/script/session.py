@@ -107,6 +107,7 @@ class PeerSession:
     Attributes:
         phase: Where the machine is in this stage.
         state: The machine's training state.
+        compares_models: Whether an update goes with a fingerprint of the model.
         has_dealt: Whether the script has begun a step. Until then, it can move to any step.
         is_lock_step: Whether the method's steps wait for every live machine.
         terminated_s: When SIGTERM came; inf if it has not.
@@ -136,6 +137,7 @@ class PeerSession:
         if self._emulation is not None:
             self.mailbox.changed = EmulatedCondition(self._emulation.scheduler.script)
         self.phase = Phase.NEW
+        self.compares_models = setup.keeps_copies_equal
         self.has_dealt = self.is_lock_step = False
         self.round_batches: float = launch.world_size  # of all machines, in the last step
         self._was_not_main = False  # whether ``is_main`` has been False before the start

@@ -327,6 +327,8 @@ class PeerExchange:
         if member.is_waiting:
             is_new = self._last_wait != self._describe_wait()
             return Turn.NOW if is_new or rounds.is_requested else self._find_poll_s()
+        if rounds.is_requested and self._mailbox.has_bounded_lead:
+            return Turn.AT_DEADLINE
         if not rounds.is_requested or self._launch.is_unchanged:
             return Turn.WAIT
         if member.is_away_for(self._launch.timeout_s, now_s):

@@ -1,0 +1,1 @@
+"""What the ranks of an unchanged script tell each other, beside the rounds of a core method."""
