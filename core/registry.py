@@ -230,17 +230,20 @@ def _wrap_validation_errors[F: Callable[..., Any]](
     return explained  # type: ignore[return-value]
 
 
+# Within a function, pydantic would keep its frame, and with it the locals of all its callers.
+_check_call = pydantic.validate_call(config=_STRICT)
+
+
 def validated(where: str) -> Callable[[F], F]:
     """Return a decorator that checks a function's arguments against its annotations.
 
     Invalid arguments raise one ConfigError whose message starts with ``where``.
     """
-    check = pydantic.validate_call(config=_STRICT)
 
     def decorate(call: F) -> F:
         known = inspect.signature(call).parameters
         return _wrap_validation_errors(
-            check(call), where, known, {k: p.annotation for k, p in known.items()}
+            _check_call(call), where, known, {k: p.annotation for k, p in known.items()}
         )
 
     return decorate
