@@ -166,6 +166,13 @@ class Setup(NamedTuple):
         order = getattr(getattr(self.server_method, "schedule", None), "order", None)
         return isinstance(order, Permuted | Uniform)
 
+    def shares_sampler(self, shuffles: bool) -> bool:
+        """Return whether the ranks must share the samples of a ``DistributedSampler``.
+
+        Without shuffling, each has data of its own, which is what shuffled jobs are for.
+        """
+        return (self.is_timed or self.is_balanced) and (shuffles or not self.shuffles_jobs)
+
     @property
     def seed(self) -> int:
         """That of random graphs and compressors."""

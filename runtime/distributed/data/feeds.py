@@ -5,10 +5,11 @@ import weakref
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from copy import copy
 from itertools import islice
 from typing import Any, Self
 
-from torch.utils.data import BatchSampler, IterableDataset
+from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset
 
 from offbeat.core.errors import ConfigError
 from offbeat.runtime.distributed.data.dealers import Dealer
@@ -17,11 +18,14 @@ from offbeat.runtime.distributed.data.sampler import (
     BatchPlan,
     Ranges,
     SharedBatchSampler,
+    count_run_ranks,
     drawing_from,
     merge_ranges,
 )
 
 log = logging.getLogger("offbeat")
+
+OWN_LOADER = "a loader"  # the name of a ``LoaderFeed`` in a state
 
 
 def find_length(loader: Any) -> int | None:
@@ -44,7 +48,7 @@ class LoaderFeed:
 
     def __init__(self, loader: Iterable[Any]) -> None:
         self.loader: Any = loader
-        self.name = "a loader"
+        self.name = OWN_LOADER
         self.depth = 1
         self.sets_epoch = self.is_restored = True
         outer = getattr(loader, "batch_sampler", None)
@@ -306,6 +310,7 @@ class SamplerFeed:
 
     Attributes:
         name: Identifies it in a state dict.
+        is_derived: Whether the loader has a ``DistributedSampler``, which the ``sampler`` replaces.
         dealer: None until ``deal`` is called.
         slots: How many the run has used since then.
         batch_size: The size of a whole batch.
@@ -321,12 +326,23 @@ class SamplerFeed:
             )
         self.loader = loader
         self.sampler = sampler
+        self.is_derived = getattr(loader, "batch_sampler", None) is not sampler
+        self._source = loader
+        if self.is_derived:
+            self._source = copy(loader)
+            vars(self._source).update(batch_sampler=sampler, _iterator=None)
         order = f"seed {sampler.seed}" if sampler.shuffle else "no shuffling"
         self.name = f"a SharedBatchSampler of {sampler.num_samples} samples with {order}"
         self.batch_size = sampler.batch_size
         self.depth = 1
         self.last_samples = 0
         self.restore({"used": []})
+
+    def is_replaced_by(self, new: "Feed") -> bool:
+        """Return whether the script has made the loader of a ``new`` feed in this one's place."""
+        if self.is_derived and isinstance(new, SamplerFeed) and new.is_derived:
+            return new.name == self.name
+        return new.sampler is self.sampler
 
     def restore(self, state: Mapping[str, Any]) -> None:
         """Continue with the samples that are not used yet."""
@@ -378,10 +394,10 @@ class SamplerFeed:
         depth = 1 if wanted in self._loaded else self.depth  # or it would be requested again
         with (
             drawing_from(self.sampler, request_batch),
-            prefetching(self.loader, self._batches, depth),
+            prefetching(self._source, self._batches, depth),
         ):
             if self._batches is None:
-                self._batches = iter(self.loader)
+                self._batches = iter(self._source)
             while wanted not in self._loaded:
                 batch = next(self._batches)
                 self._loaded[self._requested.popleft()] = batch
@@ -408,3 +424,28 @@ def make_feed(loader: Iterable[Any]) -> Feed:
     if isinstance(sampler, SharedBatchSampler):
         return SamplerFeed(loader, sampler)
     return LoaderFeed(loader)
+
+
+def derive_shared_feed(feed: LoaderFeed) -> SamplerFeed | None:
+    """Return a feed that all ranks share, if this one reads a ``DistributedSampler`` of them all.
+
+    Raises:
+        ConfigError: Its loader draws the batches in a way of its own.
+    """
+    loader, own = feed.loader, feed.sampler
+    if type(own) is not DistributedSampler or own.num_replicas != count_run_ranks():
+        return None
+    if not (isinstance(loader, DataLoader) and feed.batch_size) or feed.has_loader_state:
+        raise ConfigError(
+            "loader: the ranks take unequal numbers of batches, so with its DistributedSampler "
+            "fast ones would repeat their samples, and slow ones would leave some out. Use a "
+            "plain DataLoader with offbeat.SharedBatchSampler."
+        )
+    sampler = SharedBatchSampler(
+        loader.dataset,  # type: ignore[arg-type]
+        feed.batch_size,
+        shuffle=own.shuffle,
+        seed=own.seed,
+        drop_last=loader.batch_sampler.drop_last,  # type: ignore[union-attr]
+    )
+    return SamplerFeed(loader, sampler)

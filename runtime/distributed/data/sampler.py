@@ -59,14 +59,12 @@ class SharedBatchSampler(Sampler[list[int]]):
                 "SharedBatchSampler: dataset needs a length and an index. For a stream, give each "
                 "rank a plain DataLoader over its own part."
             )
-        if num_replicas is None and RUN_SIZE in os.environ:
-            num_replicas = int(os.environ[RUN_SIZE])
-        if num_replicas is None and not dist.is_initialized():
+        if num_replicas is None and not (RUN_SIZE in os.environ or dist.is_initialized()):
             raise ConfigError(
                 "SharedBatchSampler: torch.distributed is not initialised. "
                 f"{explain_missing_group()}, or pass num_replicas."
             )
-        self.num_replicas = dist.get_world_size() if num_replicas is None else num_replicas
+        self.num_replicas = count_run_ranks() if num_replicas is None else num_replicas
         check_count("SharedBatchSampler: num_replicas", self.num_replicas)
         check_count("SharedBatchSampler: batch_size", batch_size)
         self.num_samples = len(dataset)
@@ -101,6 +99,11 @@ class SharedBatchSampler(Sampler[list[int]]):
     def _permute(self, size: int, epoch: int) -> Tensor:
         generator = torch.Generator().manual_seed(self.seed + epoch)
         return torch.randperm(size, generator=generator, device="cpu")
+
+
+def count_run_ranks() -> int:
+    """Return the number of ranks on all machines."""
+    return int(os.environ[RUN_SIZE]) if RUN_SIZE in os.environ else dist.get_world_size()
 
 
 @contextmanager

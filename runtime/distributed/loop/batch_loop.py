@@ -13,7 +13,7 @@ from torch import Tensor
 from offbeat.core import clock
 from offbeat.core.errors import ConfigError
 from offbeat.runtime.distributed.checks.monitor import LoopName, ScriptMonitor
-from offbeat.runtime.distributed.data.feeds import Feed, LoaderFeed, make_feed
+from offbeat.runtime.distributed.data.feeds import Feed, LoaderFeed
 from offbeat.runtime.distributed.loop.backend import Backend, StepRequest
 from offbeat.runtime.distributed.loop.meetings import Meetings
 from offbeat.runtime.distributed.loop.rate_guard import RateGuard
@@ -63,6 +63,7 @@ class BatchLoop:
         self._stepper = stepper
         self._monitor = monitor
         self.position = position
+        position.shares_sampler = context.setup.shares_sampler
         self.dealer = backend.open_dealer(stepper, meetings, monitor)
         self.team = backend.open_team(meetings, monitor)
         self.rate_guard = RateGuard(context, meetings)
@@ -125,7 +126,7 @@ class BatchLoop:
                 f"resume_at({step}): the optimiser's own state is already at step {reached}. Pass "
                 "the number of steps that have been completed, or leave the call out."
             )
-        position.resume_at(step, None if loader is None else make_feed(loader), batches)
+        position.resume_at(step, None if loader is None else position.make_feed(loader), batches)
         self.publish()
 
     def find_run_step(self) -> int:
@@ -228,7 +229,7 @@ class BatchLoop:
         return batch
 
     def _warn_of_shared_data(self, feed: Feed) -> None:
-        if self._setup.shuffles_jobs and not isinstance(feed, LoaderFeed):
+        if self._setup.shuffles_jobs and not (isinstance(feed, LoaderFeed) or feed.is_derived):
             self._connection.warn_on_first_rank(
                 "%s gives all ranks equally many updates, which helps only if they have different "
                 'data. With a SharedBatchSampler they do not, and "async-allreduce" waits less.',

@@ -6,17 +6,20 @@ The position is saved in checkpoints. It also passes to the next *stage*: a furt
 
 import json
 import logging
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import asdict, dataclass
 from typing import Any
 from weakref import WeakSet
 
 from offbeat.runtime.distributed.data.feeds import (
+    OWN_LOADER,
     BatchFunction,
     Feed,
     FunctionFeed,
     LoaderFeed,
     SamplerFeed,
+    derive_shared_feed,
+    make_feed,
 )
 from offbeat.runtime.distributed.reporting.progress import ProgressWriter
 
@@ -68,6 +71,8 @@ class RunPosition:
         epoch_lengths: Under ``offbeat launch``, the first step and the length of each epoch over
             the machines' own loaders whose length differs from that of the epoch before.
         step_size: The batches and the samples of all ranks in a step; 0 where that is not known.
+        shares_sampler: Returns whether the ranks must share the samples of a ``DistributedSampler``
+            that shuffles or does not, since they take unequal numbers of batches.
         feeds: A ``Feed`` for each loader, in the order of their first use.
         objects: The script's registered objects, which a machine copies from a peer, by name.
         history: Under ``offbeat launch``, the run, its progress, its batches and its world size.
@@ -95,6 +100,7 @@ class RunPosition:
         self._saved_epoch_length = 0
         self._is_in_epoch = False
         self.epoch_batches = 0  # the batches that this rank has taken in all asynchronous epochs
+        self.shares_sampler: Callable[[bool], bool] = lambda shuffles: False
         self.feeds: list[Feed] = []
         self.has_log = False
         self.log: ProgressWriter | None = None  # on the first rank
@@ -159,6 +165,21 @@ class RunPosition:
         """Return the feed of ``loader``, or None if it has no feed yet."""
         return next((feed for feed in self.feeds if feed.loader is loader), None)
 
+    def make_feed(self, loader: Iterable[Any]) -> Feed:
+        """Return a new feed for a loader. One that has a position of its own continues there."""
+        feed = make_feed(loader)
+        if not isinstance(feed, LoaderFeed) or isinstance(self.find_feed(loader), LoaderFeed):
+            return feed
+        is_shared = self.shares_sampler(getattr(feed.sampler, "shuffle", False))
+        shared = derive_shared_feed(feed) if is_shared else None
+        if shared is not None and OWN_LOADER in self._saved:
+            self._warn_once(
+                "loader: the state has each rank's own position in its DistributedSampler, so fast "
+                "ranks repeat samples while slow ones leave some out. Use a SharedBatchSampler."
+            )
+            return feed
+        return shared or feed
+
     def list_sampler_feeds(self) -> list[SamplerFeed]:
         """Return the feeds whose data all ranks share."""
         return [feed for feed in self.feeds if isinstance(feed, SamplerFeed)]
@@ -169,7 +190,7 @@ class RunPosition:
         self.feeds = [
             old for old in self.feeds if not (type(old) is LoaderFeed and old.release_loader())
         ]
-        dropped = [other for other in self.list_sampler_feeds() if other.sampler is feed.sampler]
+        dropped = [other for other in self.list_sampler_feeds() if other.is_replaced_by(feed)]
         for old in dropped or self.feeds[: max(0, len(self.feeds) + 1 - limit)]:
             self.feeds.remove(old)
             if isinstance(old, SamplerFeed):

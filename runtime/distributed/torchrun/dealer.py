@@ -7,14 +7,13 @@ from statistics import fmean
 from typing import Any
 
 import torch.distributed as dist
-from torch.utils.data import DistributedSampler
 
 from offbeat.core.errors import ComputeError, ConfigError
 from offbeat.runtime.distributed.checks.monitor import LoopName, ScriptMonitor
 from offbeat.runtime.distributed.comm.exchange_tracker import ADVICE
 from offbeat.runtime.distributed.comm.groups import explaining_lost_store, try_to_set
 from offbeat.runtime.distributed.data.dealers import Dealer, ReservingDealer
-from offbeat.runtime.distributed.data.feeds import Feed, LoaderFeed, SamplerFeed, make_feed
+from offbeat.runtime.distributed.data.feeds import Feed, LoaderFeed, SamplerFeed
 from offbeat.runtime.distributed.loop.backend import Deal, Shares, StepRequest
 from offbeat.runtime.distributed.loop.meetings import Meetings, Reason
 from offbeat.runtime.distributed.state.context import ReplicaContext
@@ -285,7 +284,9 @@ class TicketDealer:
 
     def open_feed(self, loader: Iterable[Any], limit: int = MAX_LOADERS) -> Feed:
         """Return the feed of a loader, and keep at most ``limit``. All ranks must call it."""
-        feed = self.position.find_feed(loader) or self._add_feed(make_feed(loader), limit)
+        feed = self.position.find_feed(loader) or self._add_feed(
+            self.position.make_feed(loader), limit
+        )
         if isinstance(feed, SamplerFeed) and feed.dealer is None:
             feed.deal(self._make_dealer(feed))
         return feed
@@ -304,13 +305,6 @@ class TicketDealer:
         if isinstance(feed, LoaderFeed):
             feed.share_generator()
             feed.select_node(connection.transport.index, self.nodes)
-            is_unequal = self._monitor.loop == "batches()" or self._setup.is_balanced
-            is_unequal &= not self._setup.shuffles_jobs  # which is meant for such data
-            if is_unequal and isinstance(feed.sampler, DistributedSampler):
-                connection.warn_on_first_rank(
-                    "loader: with DistributedSampler, fast ranks repeat their samples while slow "
-                    "ones leave some out. Use offbeat.SharedBatchSampler."
-                )
         return feed
 
     def _make_dealer(self, feed: SamplerFeed) -> Dealer:

@@ -17,7 +17,6 @@ from offbeat.runtime.distributed.data.feeds import (
     LoaderFeed,
     SamplerFeed,
     find_length,
-    make_feed,
 )
 from offbeat.runtime.distributed.loop.epoch_length import count_epoch_steps, warn_of_unequal_lengths
 from offbeat.runtime.distributed.loop.meetings import Reason
@@ -69,7 +68,7 @@ class Epoch:
         self._due_steps = self._batches * steps / batches + ROUNDING if batches else 0
 
     def _iterate(self) -> Iterator[Any]:
-        own = make_feed(self._loader)
+        own = self._position.make_feed(self._loader)
         if isinstance(own, LoaderFeed) and self._may_lengths_differ(own):
             self._exchange_lengths(self._given_length or find_length(self._loader))
         self._position.begin_epoch(self._given_length or find_length(self._loader) or 0)

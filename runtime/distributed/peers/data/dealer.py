@@ -412,7 +412,7 @@ class LedgerDealer:
         return turn
 
     def _add_loader(self, loader: Iterable[Any]) -> Feed:
-        feed, size = make_feed(loader), self._session.launch.script_place[1]
+        feed, size = self.position.make_feed(loader), self._session.launch.script_place[1]
         sampler = feed.sampler
         is_split = isinstance(sampler, SharedBatchSampler | DistributedSampler)
         if is_split and sampler.num_replicas != size:

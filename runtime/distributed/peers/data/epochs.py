@@ -4,7 +4,7 @@ from collections.abc import Iterable, Iterator
 from typing import Any
 
 from offbeat.core.errors import ConfigError
-from offbeat.runtime.distributed.data.feeds import SamplerFeed, find_length, make_feed
+from offbeat.runtime.distributed.data.feeds import SamplerFeed, find_length
 from offbeat.runtime.distributed.loop.schedule import Schedule
 from offbeat.runtime.distributed.peers.data.dealer import LedgerDealer
 from offbeat.runtime.distributed.replica import Replica
@@ -21,7 +21,8 @@ def iterate_steps(
             "epoch(): the loader has no length, so the machines cannot share its batches. Pass "
             "steps, the number of batches that each would take under DDP."
         )
-    if not isinstance(make_feed(loader), SamplerFeed):  # else all machines have the same length
+    is_shared = isinstance(loop.position.make_feed(loader), SamplerFeed)
+    if not is_shared:  # else all machines have the same length
         assert isinstance(loop.dealer, LedgerDealer)
         loop.team.check_present()
         loop.check_may_continue("epoch()")
