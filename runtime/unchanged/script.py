@@ -69,6 +69,7 @@ class UnchangedScript:
         # Whether each wrapper's last batch was outside no_sync(), and the wrappers of this batch.
         self._is_synced = weakref.WeakKeyDictionary[DistributedDataParallel, bool]()
         self._in_batch = weakref.WeakSet[DistributedDataParallel]()
+        self._in_step = weakref.WeakSet[DistributedDataParallel]()
         self._awaits_backward = False  # after a forward pass that has begun no batch
         self._has_eval_gradient = self._trains_in_eval_mode = False
         self._is_busy = False  # in a backward pass, a step or offbeat's own code
@@ -143,6 +144,7 @@ class UnchangedScript:
         was_synced = wrapper in self._in_batch and self._is_synced[wrapper]
         self._is_synced[wrapper] = was_synced or wrapper.require_backward_grad_sync
         self._in_batch.add(wrapper)
+        self._in_step.add(wrapper)
         return prepared
 
     def after_forward[T](self, finish: Callable[..., T], wrapper: object, output: object) -> T:
@@ -194,11 +196,17 @@ class UnchangedScript:
             return math.inf
         return (current.length - current.used - 1) / max(self._batches.count, 1)
 
+    def _needs_restart(self) -> bool:
+        if self._stepped is None:
+            return False
+        if self._phase is not Phase.BETWEEN_OPTIMIZERS and self.takeover.is_outdated:
+            return True  # a gradient that is left over counts in the next training
+        with self._being_busy(), unobserved():
+            return self._stepped.needs_restart()
+
     def _begin_batch(self, is_averaged: bool, seen_size: int | None = None) -> None:
-        if (stepped := self._stepped) is not None and not self.takeover.has_new_wrapper:
-            with self._being_busy(), unobserved():
-                if stepped.needs_restart():
-                    self._close_training()
+        if self._needs_restart():
+            self._close_training()
         if self._phase is Phase.BETWEEN_STEPS:
             self._begin_step()
         self._phase, self._awaits_backward = Phase.IN_BATCH, False
@@ -294,6 +302,8 @@ class UnchangedScript:
             problem = "two optimisers have the same parameters, or one is created within a step"
             raise takeover.make_refusal(problem, "allreduce")
         self._check_synced(optimizer)
+        if (stepped := self._stepped) is not None and len(stepped.optimizers) > 1:
+            stepped.note_graphs([wrapper.module for wrapper in self._in_step], optimizer)
         self._take_step(self._training.step, optimizer)
         return loss
 
@@ -410,6 +420,7 @@ class UnchangedScript:
         training, records, epochs = self._training, self.takeover.records, self._epochs
         training.model.require_backward_grad_sync = False
         self._steps += 1
+        self._in_step.clear()
         self._has_eval_gradient = False
         records.has_own_model = self._stepped is not None and self._stepped.has_own_models
         training.end_step()

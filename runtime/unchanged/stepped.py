@@ -8,10 +8,11 @@ from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
-from torch import Tensor
+from torch import Tensor, nn
 from torch.optim import LBFGS, Optimizer
 
 from offbeat.runtime.distributed.comm.collectives import unobserved
+from offbeat.runtime.distributed.model.optimizer_set import list_parameter_ids
 from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings, read_launch_settings
 from offbeat.runtime.distributed.reporting.first_step import StepSize
 from offbeat.runtime.distributed.settings import MethodArguments
@@ -172,6 +173,15 @@ class SteppedTraining(ReplicaTraining):
 
     # -- Steps -------------------------------------------------------------------------------------
 
+    def note_graphs(self, modules: Sequence[nn.Module], optimizer: Optimizer) -> None:
+        """Before an optimiser's step, note the ``modules`` that have had a forward pass.
+
+        Those of another optimiser must keep their weights for its backward pass, as in a GAN.
+        """
+        own = list_parameter_ids(optimizer)
+        others = (p for one in modules for p in one.parameters() if id(p) not in own)
+        self._replica.stepper.has_open_graph = any(p.requires_grad for p in others)
+
     def step(self, optimizer: Optimizer, size: StepSize) -> bool:
         self._skips.note_step()
         if self._still is not None:
@@ -184,6 +194,7 @@ class SteppedTraining(ReplicaTraining):
 
     def _step_optimizer(self, optimizer: Optimizer, size: StepSize, **of_scaler: object) -> bool:
         self.run_model.hide()
+        self.run_model.is_shared = False
         if not self._board.own.is_stepping:
             self._turns.begin_step(self._is_missed)
         return self._step_replica(self.optimizers.index(optimizer), size, **of_scaler)

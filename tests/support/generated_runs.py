@@ -5,6 +5,7 @@
 The ranks are forks of the calling process, which must not have used gloo or autograd's threads.
 """
 
+import faulthandler
 import gc
 import json
 import os
@@ -21,6 +22,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
+import torch
 from forks import run_forked
 from processes import command
 from script_generator import Script, draw_habits
@@ -56,6 +58,9 @@ REFUSALS = {
 PRELOADED = (
     *("torch._dynamo", "torch.distributed.checkpoint", "offbeat.runtime.unchanged.patch"),
     *("offbeat.runtime.distributed.torchrun.backend", "torch.optim.swa_utils"),
+    *("offbeat.algorithms.gossip.motef_pairs", "offbeat.algorithms.server.nesterov_auto"),
+    *("offbeat.algorithms.gossip.async_allreduce", "offbeat.algorithms.gossip.async_diloco"),
+    *("offbeat.algorithms.server.asgrad", "offbeat.algorithms.compression.partition"),
 )
 
 
@@ -66,6 +71,8 @@ class Case(NamedTuple):
     method: str = "allreduce"
     is_balanced: bool = False
     is_launched: bool = False
+    delay_seed: int | None = None  # of the ranks' random delays
+    local_steps: int | None = None
 
     @property
     def script(self):
@@ -98,7 +105,18 @@ def draw_case(seed):
     return Case(habits, method, is_balanced, generator.random() < LAUNCHED_SHARE)
 
 
-def run_rank(folder, rank, ranks, patch):
+def add_delays(seed):
+    """Let each backward pass begin a random time late."""
+    generator, backward = random.Random(seed), torch.autograd.backward
+
+    def run_late(*given, **named):
+        time.sleep(0.002 * generator.lognormvariate(0, 1.2))
+        backward(*given, **named)
+
+    torch.autograd.backward = run_late
+
+
+def run_rank(folder, rank, ranks, patch, delay_seed):
     os.chdir(folder)
     output = os.open("output", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
     os.dup2(output, 1), os.dup2(output, 2)
@@ -106,11 +124,18 @@ def run_rank(folder, rank, ranks, patch):
     os.environ.update(GLOO_SOCKET_IFNAME="lo", **({"PATCH": json.dumps(patch)} if patch else {}))
     add_time, slowdown = BatchResizer.add_time, SLOWDOWN if rank == ranks - 1 else 1
     BatchResizer.add_time = lambda self, _, size: add_time(self, 0.01 * size * slowdown, size)
+    faulthandler.enable(), faulthandler.dump_traceback_later(0.9 * LIMIT_S)
+    if delay_seed is not None:
+        add_delays(ranks * delay_seed + rank)
     exec(compile(Path("train.py").read_text(), "train.py", "exec"), names := {})
+    # With plain gloo too, an exit can reset a connection whose last message is yet to be read.
+    Path(f"{rank}.ended").touch()
+    while len(list(folder.glob("*.ended"))) < ranks:
+        time.sleep(0.002)
     return names
 
 
-def fork_ranks(folder, ranks, patch):
+def fork_ranks(folder, ranks, patch, delay_seed=None):
     for name in PRELOADED:
         import_module(name)
     gc.freeze()
@@ -121,7 +146,7 @@ def fork_ranks(folder, ranks, patch):
             children.append(pid)
             continue
         try:
-            _kept = run_rank(folder, rank, ranks, patch)
+            _kept = run_rank(folder, rank, ranks, patch, delay_seed)
             os._exit(0)
         except BaseException:
             traceback.print_exc(limit=-4)
@@ -141,7 +166,9 @@ def fork_ranks(folder, ranks, patch):
 
 
 def launch(folder, ranks, case):
-    words = ["launch", "--fleet", f"{ranks} 100ms stragglers=1x{SLOWDOWN}", "--out", "run"]
+    speeds = "100ms" if case.delay_seed is None else "lognormal(0.7, mean=0.1)"
+    words = ["launch", "--fleet", f"{ranks} {speeds} stragglers=1x{SLOWDOWN}", "--out", "run"]
+    words += ["--local-steps", str(case.local_steps)] * bool(case.local_steps)
     words += ["--algorithm", case.method, *["--balance", "batch-size"] * case.is_balanced]
     done = run_forked(command(*words, "--ddp", "train.py"), cwd=folder, capture_output=True, text=True, timeout=LIMIT_S)  # fmt: skip # noqa: E501
     return done.stderr + "".join(path.read_text() for path in folder.glob("run/logs/*"))
@@ -152,10 +179,12 @@ def run_script(case, is_plain=False):
     with tempfile.TemporaryDirectory() as name:
         (folder := Path(name)).joinpath("train.py").write_text(script.write())
         patch = {"method": case.method, "balance": "batch-size" if case.is_balanced else None}
+        patch |= {"local_steps": case.local_steps} if case.local_steps else {}
         if case.is_launched and not is_plain:
             output = launch(folder, script.ranks, case)
         else:
-            output = fork_ranks(folder, script.ranks, None if is_plain else patch)
+            options = (None,) if is_plain else (patch, case.delay_seed)
+            output = fork_ranks(folder, script.ranks, *options)
         ranks = [{} for _ in range(script.ranks)]
         for path in folder.glob("*.log"):
             for kind, values in map(json.loads, path.read_text().splitlines()):
@@ -207,7 +236,7 @@ def compare_runs(case, run, reference):
 def describe_errors(output):
     """Return the lines that name exceptions, or else the end of the output."""
     lines = re.findall(r"^.*\w(?:Error|Exception)\b: .*", output, re.MULTILINE)
-    return "\n".join(line[:300] for line in dict.fromkeys(lines)) or output[-1500:]
+    return "\n".join(line[:300] for line in dict.fromkeys(lines)) or output[-4000:]
 
 
 def check_case(case, reference=None):
@@ -236,7 +265,7 @@ def check_case(case, reference=None):
     return check_case(followed, reference)._replace(refusal=reason)
 
 
-def shrink(case):
+def shrink(case, check_case=check_case):
     """Return a case that still fails, without every habit that is not needed for that."""
     for name in list(case.habits):
         smaller = case._replace(habits={k: v for k, v in case.habits.items() if k != name})
@@ -247,7 +276,7 @@ def shrink(case):
     return case
 
 
-def check_seeds(seeds, shows_scripts=True):
+def check_seeds(seeds, shows_scripts=True, draw_case=draw_case, check_case=check_case):
     """Print every fault and the totals, and return the number of faults."""
     totals = Counter()
     for seed in seeds:
@@ -257,15 +286,20 @@ def check_seeds(seeds, shows_scripts=True):
         totals[f"refused {group}"] += bool(outcome.refusal)
         if outcome.fault:
             totals["faults"] += 1
-            small = shrink(case)
+            small = shrink(case, check_case)
             print(f"seed {seed}: {small}: {check_case(small).fault or outcome.fault}", flush=True)
             print(small.script.write() if shows_scripts else "")
     print(json.dumps(totals))
     return totals["faults"]
 
 
-if __name__ == "__main__":
-    FIRST, COUNT = map(int, sys.argv[1:3])
-    FAULTS = check_seeds(range(FIRST, FIRST + COUNT), "--brief" not in sys.argv)
+def main(draw_case=draw_case, check_case=check_case):
+    first, count = map(int, sys.argv[1:3])
+    seeds = range(first, first + count)
+    faults = check_seeds(seeds, "--brief" not in sys.argv, draw_case, check_case)
     gc.unfreeze()
-    sys.exit(FAULTS > 0)
+    sys.exit(faults > 0)
+
+
+if __name__ == "__main__":
+    main()

@@ -42,6 +42,12 @@ HABITS = {
     "passes": [None, "two_views", "halves", "input_gradient", "critic", "attack"],
     "loop": [None, "skips_batches", "breaks", "by_length"],
 }
+# Further values, which matter only to the methods that take the optimiser's steps.
+CORE_HABITS = {
+    "evaluation": ["saved", "copied", "robustness", "swapped"],
+    "weights": ["masked", "clamped"],
+    "skip": [True],
+}
 PLAIN = {name: values[0] for name, values in HABITS.items()}
 # Habits that only "ddp" can run are drawn this much less often than their neighbours.
 RARE = {"in_backward": 0.15, "always": 0.08, "workers": 0.2, "persistent": 0.2, "distributed": 0.5}
@@ -170,6 +176,28 @@ EVALUATIONS = {
         dist.all_reduce(total := sum(losses))
         log("evaluation", [total])
     """,
+    "saved": """
+        if rank == 0:
+            torch.save(net.state_dict(), "model.pt")
+            log("shown", [torch.tensor(step), *map(torch.load("model.pt").get, NAMES)])
+    """,
+    "copied": "evaluate(copy.deepcopy(net).eval())",
+    "robustness": """
+        kept = [p.grad for p in net.parameters()]
+        for part in range(2):
+            for one in optimizers:
+                one.zero_grad()
+            F.cross_entropy(model.eval()(X[part::9].clone().requires_grad_()), Y[part::9]).backward()
+        for p, gradient in zip(net.parameters(), kept):
+            p.grad = None if gradient is None else torch.zeros_like(p)
+        evaluate(net)
+    """,
+    "swapped": """
+        backup = copy.deepcopy(net.state_dict())
+        net.load_state_dict({name: value * 0 for name, value in backup.items()})
+        evaluate(net.eval())
+        net.load_state_dict(backup)
+    """,
 }
 OPTIMIZERS = {
     "adamw": "[torch.optim.AdamW(net.parameters(), 0.01)]",
@@ -290,10 +318,15 @@ class Script:
         source = "model" if self.average == "wrapper" else "net"
         return block(
             "def SGD(parameters):\n    return torch.optim.SGD(parameters, 0.03, momentum=0.5)",
-            "def evaluate(one):\n    log('evaluation', [F.cross_entropy(one(X[500:]), Y[500:])])",
+            """
+            def evaluate(one):
+                log('evaluation', [F.cross_entropy(one(X[500:]), Y[500:])])
+                log('shown', [torch.tensor(step), *one.parameters()])
+            """,
             "def build():",
         ) + block(
-            "global net, model, wrappers, optimizers, schedulers, average",
+            "global net, model, wrappers, optimizers, schedulers, average, one",
+            "one = None  # it may be the last model's optimiser",
             "torch.manual_seed(1)\nnet = Net().double()",
             *(lines[letter] for letter in self.order),
             "KEPT.extend(wrappers)  # torch can deadlock if it frees one late",
@@ -320,6 +353,7 @@ class Script:
             self.passes == "critic" and "critic = DDP(nn.Linear(4, 1).double())",
             self.passes == "critic" and "critic_optimizer = SGD(critic.parameters())",
             "log('start', net.parameters())",
+            "NAMES = list(dict(net.named_parameters()))",
             fails and f"with contextlib.suppress(torch.OutOfMemoryError):\n    {trial}",
             self.retry == "trial_step" and trial,
             self.retry in ("new_model", "trial_step") and "build()",
@@ -378,6 +412,7 @@ class Script:
             self.clip == "value" and "nn.utils.clip_grad_value_(net.parameters(), 0.1)",
             step,
             self.scaler and "scaler.update()",
+            self.weights == "clamped" and "net.head.weight.data.clamp_(-0.3, 0.3)",
             self.zero != "before_forward" and self._zero(),
             "for one in schedulers:\n    one.step()",
             "step += 1",
@@ -469,6 +504,7 @@ class Script:
                 self._step(),
                 depth=2,
             )
+            + block("log('epoch', net.parameters())", depth=1)
         )
 
     def _end(self):

@@ -64,6 +64,7 @@ class Stepper(ABC):
         overlaps: Whether transfers on the connection's group run during the next steps.
         claims_ahead: Whether a rank may claim batches before it is free to take them.
         clips_mean: Whether it applies ``max_grad_norm`` itself, to the mean gradient.
+        has_open_graph: Whether a backward pass of this step still needs the present weights.
         has_own_state: Whether a rank has to save more than it would under DDP.
         divider: With ``balance``, divides each step's micro-batches among the ranks.
         arrivals: The latest updates of a server method, in the order in which they were applied.
@@ -74,7 +75,7 @@ class Stepper(ABC):
     divider: MicroBatchDivider | None = None
     arrivals: Collection[AppliedUpdate] = ()
     changed_steps: ChangedSteps | None = None
-    overlaps = clips_mean = False
+    overlaps = clips_mean = has_open_graph = False
     claims_ahead = has_own_state = True
 
     def __init__(self, context: ReplicaContext) -> None:

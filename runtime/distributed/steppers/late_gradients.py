@@ -136,7 +136,7 @@ class LateGradientStepper[DetailT](Stepper, RoundMethod[DetailT]):
         self._read_gradient(own, has_overflow)
         waiting = [optimizers.find_indices(other) for other in optimizers.list_waiting(number)]
         others_lack_gradients = all(indices.isdisjoint(self._reached) for indices in waiting)
-        if waiting and self._layouts and others_lack_gradients:
+        if waiting and self._layouts and others_lack_gradients and not self.has_open_graph:
             self._hand_over(is_in_batch=True)  # as in a GAN, whose next pass needs this step
         return loss
 

@@ -63,11 +63,13 @@ class Channel(ABC):
         name = type(header).__name__
         if to == self.index:
             self._handlers[name][1](to, header, data)
-        elif not self._is_closed:
+        else:
             self._post(to, msgspec.msgpack.encode((name, header)), data, is_model)
 
     def _receive(self, sender: int, header: bytes, data: Bytes) -> None:
         with self.changed:
+            if self._is_closed:
+                return
             name, fields = decode_item(header, tuple[str, msgspec.Raw])
             subject, handle = self._handlers[name]
             handle(sender, decode_item(bytes(fields), subject), data)
@@ -110,9 +112,11 @@ class Channel(ABC):
     def start(self, device: torch.device) -> None:
         """Begin to handle messages, with that of the model as the current ``device``."""
 
-    @abstractmethod
     def close(self) -> None:
-        """End the channel. All replicas must call this."""
+        """End the channel, and release its listeners. All replicas must call this."""
+        with self.changed:
+            self._is_closed = True
+            self._handlers.clear()
 
 
 class NoChannel(Channel):
@@ -125,9 +129,6 @@ class NoChannel(Channel):
         raise AssertionError("it has no peers")
 
     def start(self, device: torch.device) -> None:
-        pass
-
-    def close(self) -> None:
         pass
 
 
@@ -161,7 +162,7 @@ class LinkChannel(Channel):
             self._links.links.send([Send(to, WEIGHTS if is_model else NOTICE, self._number, items)])
 
     def close(self) -> None:
-        self._is_closed = True
+        super().close()
         self._links.read_notices(self._number, lambda message: None)
         self._inbox.put(None)
 
@@ -209,10 +210,9 @@ class GlooChannel(Channel):
         return data
 
     def close(self) -> None:
-        with self.changed:
-            self._is_closed = True
-            for peer in self.peers:
-                self._outbox.put((peer, b"", NO_DATA))
+        super().close()
+        for peer in self.peers:
+            self._outbox.put((peer, b"", NO_DATA))
         self._outbox.put(None)
         for thread in self._threads:
             thread.join()

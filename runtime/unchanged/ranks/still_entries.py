@@ -78,7 +78,10 @@ class StillEntries:
         if steps < self._due_step or self._has_sent_last:
             return
         if self._sent_step and self._masks:
-            for indices, data in self._ranks.gather_with_islands(self._take_arrived())[0]:
+            arrived = self._take_arrived()
+            if self._ranks.is_in_island:  # only a machine's first process has links
+                arrived = self._ranks.gather_with_islands(arrived)[0]
+            for indices, data in arrived:
                 self._intersect(indices, data)
         packed = {i: np.packbits(mask.cpu().numpy()) for i, mask in self._masks.items()}
         packed = {index: bits for index, bits in packed.items() if bits.any()}

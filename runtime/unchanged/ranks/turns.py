@@ -123,7 +123,10 @@ class Turns:
     # -- Steps that the others have taken ----------------------------------------------------------
 
     def _catch_up(self, is_one_enough: bool = False) -> None:
-        """Wait for the others to reach this place, and match the steps that they take before it."""
+        """Wait for the others to reach this place, and match the steps that they take before it.
+
+        With ``is_one_enough``, the wait also ends once another replica has shown such a step.
+        """
         board, place = self._board, self.place
 
         def is_behind() -> bool:
@@ -159,8 +162,8 @@ class Turns:
         """After this replica has dropped its gradient, take a step if another has taken one."""
         if self._unstepped:
             self._move_to(self.place._replace(stage=Stage.DROPPED_GRADIENT))
-            self._catch_up(is_one_enough=self._unstepped == 1)
-            self._may_be_behind, self._unstepped = False, 0
+            self._catch_up(is_one_enough=True)
+            self._may_be_behind, self._unstepped = self._unstepped > 0, 0
 
     def enter_call(self) -> None:
         """Before a collective call of all ranks, take the steps in which others may be waiting."""
