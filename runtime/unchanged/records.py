@@ -49,6 +49,10 @@ class ScriptRecords:
             if status.evaluations:
                 self._writer.note_evaluation(status.run_step)
 
+    def forget_training(self) -> None:
+        """Release the last training, before the next one begins."""
+        self._read_others = lambda: Progress(0, {})
+
     def _read_progress(self) -> Progress:
         assert self._launch is not None
         _, statuses, events = self._read_others()

@@ -6,7 +6,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from offbeat.core.errors import ComputeError
+from offbeat.core.errors import ComputeError, ConfigError
 from offbeat.core.logs import log
 from offbeat.runtime.distributed.replica import Replica
 from offbeat.runtime.distributed.steppers.anchors import EditDetector
@@ -84,9 +84,21 @@ class RunModel:
         """Hide the run's model, and return what the script has done to this rank's own."""
         self.hide()
         with self._changed:
+            self._check_not_trained_by_hand()
             if self.has_loaded_state or self._is_replaced():
                 return Edit.REPLACED
         return Edit.RELOADED if self._has_loaded else Edit.NOTHING
+
+    def _check_not_trained_by_hand(self) -> None:
+        if self._has_loaded or self._is_in_step or not self._parameters.have_their_shapes():
+            return
+        foreign = self._replica.optimizers.find_foreign()
+        if foreign and (edited := foreign & self._detector.list_edited()):
+            name = list(self._parameters.trainable)[min(edited)].partition(".")[2]
+            raise ConfigError(
+                f"{self._replica.setup.name} cannot take over, because the script changes "
+                f'"{name}", which has a gradient but no torch optimiser. Use allreduce.'
+            )
 
     def _is_replaced(self) -> bool:
         """Return whether the parameters hold other weights than the training has left there."""

@@ -265,6 +265,7 @@ class Takeover:
     def open_training(self, first_step: int) -> Training:
         """After ``close``, start a training for the script's present models and optimisers."""
         if self._has_trained:
+            self.records.forget_training()
             gc.collect()  # so that all ranks have forgotten the same models
         optimizers = self._list_optimizers()
         with self._unfreezing(optimizers):

@@ -114,6 +114,11 @@ class EditDetector:
         self._before, self._after, self._was_edited, self._is_replaced, self._is_first = before
         return is_replaced
 
+    def list_edited(self) -> set[int]:
+        """Return the indices of the parameters whose samples have changed since ``end_step``."""
+        flags = (self.read_samples() - self._after.samples).abs().amax(1).gt(0).tolist()
+        return {index for index, is_edited in enumerate(flags) if is_edited}
+
     def read_samples(self) -> Tensor:
         """Return some entries of each parameter, as they are now."""
         return self._sketcher.sketch().samples
