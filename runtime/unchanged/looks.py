@@ -38,7 +38,7 @@ class Looks:
             ``forward``.
         show: Puts the run's model into the modules.
         hide: Puts this rank's own model back.
-        note_load: Is called after a ``load_state_dict``, with whether that was an optimiser's.
+        note_load: Is called for each ``load_state_dict``, with whether that is an optimiser's.
     """
 
     def __init__(
@@ -116,7 +116,7 @@ class Looks:
             self.look(may_be_habit=False)
 
     def note_load(self, module: nn.Module) -> None:
-        """See that a module has loaded a state dict."""
+        """See that a module is about to load a state dict."""
         if any(id(part) in self._parts for part in module.modules()):
             self._note_load(False)
 
@@ -165,10 +165,9 @@ def _read_state(state_dict: Any, module: nn.Module, *given: Any, **named: Any) -
 
 
 def _load_state(load: Any, module: nn.Module, *given: Any, **named: Any) -> Any:
-    result = load(module, *given, **named)
     for looks in _list_open():
         looks.note_load(module)
-    return result
+    return load(module, *given, **named)
 
 
 def _save(save: Any, obj: object, *given: Any, **named: Any) -> Any:

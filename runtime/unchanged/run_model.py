@@ -1,5 +1,7 @@
 """Swaps the run's model into a script's modules for a look, and finds the script's own edits."""
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from enum import IntEnum
 from typing import NamedTuple
 
@@ -71,14 +73,29 @@ class RunModel:
         self._hidden: list[Swap] = []  # the same, from ``hide`` until the next batch
         self._seen = self._detector.read_samples()  # in the last look
         self._is_in_step = self._has_loaded = self.has_loaded_state = False
+        self._before_load: Tensor | None = None  # its weights, if the script has loaded in a step
         self.is_shared = True
 
     # -- Steps -------------------------------------------------------------------------------------
 
     def note_load(self, is_of_optimizer: bool) -> None:
-        """Note a call of ``load_state_dict``."""
+        """Note that the script is about to load a state dict."""
+        if self._is_in_step and not is_of_optimizer and self._before_load is None:
+            self._before_load = self._read_parameters()
         self._has_loaded = True
         self.has_loaded_state |= is_of_optimizer
+
+    @contextmanager
+    def postponing_load(self) -> Iterator[None]:
+        """Within the block, let a step that the script has left open end on its own weights."""
+        own, self._before_load = self._before_load, None
+        if own is None or not self._parameters.have_their_shapes():
+            yield
+            return
+        loaded = self._read_parameters()
+        self._parameters.write(own)
+        yield
+        self._parameters.write(loaded)
 
     def find_edit(self) -> Edit:
         """Hide the run's model, and return what the script has done to this rank's own."""
@@ -90,7 +107,7 @@ class RunModel:
         return Edit.RELOADED if self._has_loaded else Edit.NOTHING
 
     def _check_not_trained_by_hand(self) -> None:
-        if self._has_loaded or self._is_in_step or not self._parameters.have_their_shapes():
+        if self._has_loaded or not self._parameters.have_their_shapes():
             return
         foreign = self._replica.optimizers.find_foreign()
         if foreign and (edited := foreign & self._detector.list_edited()):
@@ -124,7 +141,8 @@ class RunModel:
         """Note the weights that a step or a meeting has left."""
         with self._changed:
             self._detector.end_step()
-            self._is_in_step, self.is_shared, self._fetched = False, is_shared, None
+            self._is_in_step, self.is_shared = False, is_shared
+            self._fetched = self._before_load = None
         self._exchange.forget_passed()
 
     # -- Looks -------------------------------------------------------------------------------------

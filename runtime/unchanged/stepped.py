@@ -24,7 +24,11 @@ from offbeat.runtime.distributed.steppers.gossip import (
 from offbeat.runtime.unchanged.moments import MomentScale
 from offbeat.runtime.unchanged.ranks.buffers import FirstBuffers
 from offbeat.runtime.unchanged.ranks.channel import Channel, GlooChannel, LinkChannel, NoChannel
-from offbeat.runtime.unchanged.ranks.equalizing import equalize_state, equalize_tensors
+from offbeat.runtime.unchanged.ranks.equalizing import (
+    equalize_state,
+    equalize_tensors,
+    gather_from_all,
+)
 from offbeat.runtime.unchanged.ranks.progress import ProgressBoard, Stage
 from offbeat.runtime.unchanged.ranks.still_entries import StillEntries, spreads_errors
 from offbeat.runtime.unchanged.ranks.turns import Turns
@@ -126,11 +130,14 @@ class SteppedTraining(ReplicaTraining):
         turns = self._turns
         edit, is_dropped = turns.decide(self.run_model.find_edit(), self._skips.take_dropped())
         kept = self._keep_state() if edit else None
-        if is_dropped:
-            turns.settle_dropped_gradient()
-        if edit and turns.agree(Stage.REPLACED_WEIGHTS, is_needed=edit == Edit.REPLACED):
-            self._kept = kept
-        return self._kept is not None
+        with self.run_model.postponing_load():
+            if is_dropped:
+                turns.settle_dropped_gradient()
+            if not (edit and turns.agree(Stage.REPLACED_WEIGHTS, edit == Edit.REPLACED)):
+                return False
+        gather_from_all(None)  # no rank moves on before all have seen the others here
+        self._kept = kept
+        return True
 
     def _keep_state(self) -> KeptState:
         parameters, weights = self._replica.parameters, None
