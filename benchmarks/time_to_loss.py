@@ -25,6 +25,7 @@ GPT2 = "4 500ms parameters=124M"  # the job for which the script's model stands 
 CLUSTERS = {
     "slow links": f"{GPT2} bandwidth=1Gbit/s",
     "straggler": f"{GPT2} bandwidth=10Gbit/s stragglers=1x3",
+    "random delays": "4 lognormal(0.7, mean=0.5) parameters=124M bandwidth=100Gbit/s",
 }
 GROUPS = {
     "hooks": HOOKS,
@@ -36,7 +37,14 @@ GROUPS = {
         "MoTEF": Choice("motef-pairs", is_balanced=True),
         "async DiLoCo": Choice("async-diloco(compressor=int4)", is_balanced=True, local_steps=4),
     },
+    "asynchronous": {
+        "async all-reduce": Choice("async-allreduce(compressor=int4)"),
+        "AsGrad": Choice("asgrad(compressor=int4)"),
+    },
 }
+# A synchronous method waits for each delay as DDP does, and gains nothing on fast links.
+CLUSTER_GROUPS = dict.fromkeys(CLUSTERS, ("hooks", "int4", "two-bits", "core"))
+CLUSTER_GROUPS["random delays"] = ("asynchronous",)
 SAVED = RESULTS / "time_to_loss.csv"
 
 
@@ -98,7 +106,7 @@ def replace_saved_rows(rows: list[dict[str, Any]]) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--clusters", nargs="+", choices=CLUSTERS, default=list(CLUSTERS))
-    parser.add_argument("--groups", nargs="+", choices=GROUPS, default=list(GROUPS))
+    parser.add_argument("--groups", nargs="+", choices=GROUPS, help="by default the cluster's")
     parser.add_argument("--steps", type=int, default=STEPS, help="of DDP")
     parser.add_argument("--rates", default=RATES, help="the first learning rates that are tried")
     parser.add_argument("--out", type=Path, default=Path("runs/time-to-loss"))
@@ -108,7 +116,7 @@ def main() -> None:
         parser.error("--save needs the docs' runs. Remove --steps.")
     print(where(), flush=True)
     for cluster in args.clusters:
-        for group in args.groups:
+        for group in args.groups or CLUSTER_GROUPS[cluster]:
             folder = args.out / cluster.replace(" ", "-")
             race = run_race(cluster, group, args.steps, args.rates, folder)
             rows = [{"cluster": cluster} | describe_entrant(race, one) for one in race.entrants]

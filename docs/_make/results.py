@@ -80,7 +80,8 @@ def tabulate_gains() -> str:
     """Return each method's gain over DDP and its loss, also after DDP's steps if it has more."""
 
     def describe_method(times: TimesToLoss, method: str) -> str:
-        row = times.rows[method]
+        if (row := times.rows.get(method)) is None:
+            return ""
         if method == BASELINE:
             return f"1.0, {float(row['loss']):.3f}"
         gain = f"{float(row['gain']):.1f}"
@@ -91,10 +92,11 @@ def tabulate_gains() -> str:
             text += f" after {row['steps']} steps; {excess:+.1%} after {steps}"
         return f"({text})" if row["seeds"] == "1" else text
 
-    columns = [TimesToLoss(cluster) for cluster in CLUSTERS]
+    clusters = dict.fromkeys(row["cluster"] for row in read_csv("time_to_loss.csv"))
+    columns = [TimesToLoss(cluster) for cluster in clusters]
     methods = dict.fromkeys(method for times in columns for method in times.rows)
     rows = [[one, *(describe_method(times, one) for times in columns)] for one in methods]
-    return format_table(["Times sooner, loss", *CLUSTERS], rows)
+    return format_table(["Times sooner, loss", *clusters], rows)
 
 
 def tabulate_winners() -> str:

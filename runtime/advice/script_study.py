@@ -259,7 +259,7 @@ def list_methods(
     further: Sequence[str],
 ) -> dict[str, Choice]:
     """Return DDP, offbeat's methods with these settings, and the ``further`` ones, by label."""
-    resizes = balances and is_unchanged  # there, every method waits for a straggler's steps
+    resizes = balances and is_unchanged  # there, a straggler takes as many batches as the others
 
     def add_options(name: str, *further: str) -> str:
         options = [*(["compressor=int4"] if is_quantised else []), *further]
@@ -280,7 +280,7 @@ def list_methods(
         choices["2-bit all-reduce"] = Choice("allreduce(compressor=rotated2)", balances)
     if is_quantised and is_uneven and not is_unchanged:
         choices["2-bit async all-reduce"] = Choice("async-allreduce(compressor=rotated2)", balances)
-    if is_unchanged:
+    if is_unchanged and not is_uneven:  # it would take the all-reduce's steps
         del choices["async all-reduce"]
     if has_own_data and balances and not is_unchanged:  # the default corrects, but cannot balance
         corrected = add_options("delayed-nesterov-auto", "correct_drift=true")

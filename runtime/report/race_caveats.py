@@ -94,10 +94,7 @@ def _describe_failures(race: Race) -> list[str]:
 def _describe_port_gains(race: Race) -> list[str]:
     """Return what the race of an unchanged script leaves out, and what slows its methods."""
     ddp = get_first_line(race.ddp)
-    caveats = [
-        "async-allreduce is left out, since every rank of an unchanged script takes every step. "
-        "It needs a port to offbeat.DistributedOptimizer, which also survives a lost machine."
-    ]
+    caveats = []
     if reason := ddp.get("resize_obstacle"):
         caveats.append(
             f"--balance batch-size is left out, so all methods wait for any straggler. "

@@ -41,9 +41,9 @@ class Followed(Tensor):
     def __torch_function__(
         cls, function: Any, types: Any, args: Any = (), kwargs: Any = None
     ) -> Any:
-        own = [one for one in list_tensors((args, kwargs)) if type(one) is cls]
+        own: list[Tensor] = [one for one in list_tensors((args, kwargs)) if type(one) is cls]
         for tensor in own:  # so that a copy or a pickle is plain
-            tensor.__class__ = Tensor  # type: ignore[assignment]
+            tensor.__class__ = Tensor
         try:
             result = function(*args, **kwargs or {})
             name, outputs = getattr(function, "__name__", ""), list_tensors(result)

@@ -76,7 +76,7 @@ class Looks:
         """Show the run's model, unless the caller looks in every step."""
         if self._script != (os.getpid(), threading.get_ident()) or not self._may_look(is_forward):
             return
-        if torch.compiler.is_compiling() or torch.jit.is_tracing():  # type: ignore[attr-defined]
+        if torch.compiler.is_compiling() or torch.jit.is_tracing():
             return
         self._sites.add(site := _find_site())
         is_habit = may_be_habit and self._earlier and all(site in one for one in self._earlier)

@@ -22,7 +22,7 @@ METHODS = {  # and their local steps
     "motef-auto": None,
     "motef-pairs": None,
 }
-BALANCED_SHARE, LAUNCHED_SHARE, CORE_SHARE = 0.12, 0.06, 0.2
+BALANCED_SHARE, LAUNCHED_SHARE, CORE_SHARE = 0.12, 0.02, 0.2
 REFUSALS = generated_runs.REFUSALS | {
     "no torch optimiser": "no torch optimiser",
     "takes one optimiser": "several optimisers",

@@ -187,7 +187,8 @@ EVALUATIONS = {
         for part in range(2):
             for one in optimizers:
                 one.zero_grad()
-            F.cross_entropy(model.eval()(X[part::9].clone().requires_grad_()), Y[part::9]).backward()
+            attacked = X[part::9].clone().requires_grad_()
+            F.cross_entropy(model.eval()(attacked), Y[part::9]).backward()
         for p, gradient in zip(net.parameters(), kept):
             p.grad = None if gradient is None else torch.zeros_like(p)
         evaluate(net)

@@ -179,8 +179,9 @@ class GlooChannel(Channel):
         self._threads: list[threading.Thread] = []
 
     def start(self, device: torch.device) -> None:
-        works = [self._write_outbox, *(partial(self._read_peer, peer) for peer in self.peers)]
-        self._threads = [self._start_thread(work, device) for work in works]
+        self._threads = [self._start_thread(self._write_outbox, device)]
+        for peer in self.peers:
+            self._threads.append(self._start_thread(partial(self._read_peer, peer), device))
 
     def _post(self, to: int, header: bytes, data: Bytes, is_model: bool) -> None:
         self._outbox.put((to, header, data))

@@ -502,8 +502,7 @@ def test_an_unchanged_script_gets_its_whole_launch_line(cluster):
         *("--", "--seed", "0", "--epochs", "5", "--save", "runs/advised/a b"),
     ]
     assert verdict[2] in output
-    assert "async-allreduce" not in dict(cluster.runs)
-    assert "async-allreduce is left out" in output
+    assert "async-allreduce" in dict(cluster.runs)
     assert "20% of the time in the script's own collectives" in output
     rows = collect_data([FOLDER])["machines"][0]["rows"]
     assert rows == [["train.py:41", "all_reduce", 300, 5, 5]]
@@ -539,7 +538,7 @@ def test_only_what_can_run_an_unchanged_script_races(cluster):
         ("--script train.py --metric loss", "--set advice.metric=NAME"),
         ("--ddp missing.py", "--ddp: there is no file"),
         ("--ddp train.py --metric step", "column of every run"),
-        ("--ddp train.py --also async-allreduce", "an unchanged script cannot"),
+        ("--ddp train.py --also allreduce(hook=bf16)", "it is PyTorch's own"),
     ],
 )
 def test_a_mistake_about_an_unchanged_script_is_refused_before_any_run(words, message, cluster):

@@ -93,7 +93,8 @@ def test_a_shared_step_has_the_rate_of_its_step_on_all_ranks(train, method, laun
     setup = """
         class Recording(torch.optim.SGD):
             def step(self):
-                seen.setdefault("rates", []).append(round(self.param_groups[0]["lr"] * 1000))
+                if self is optimizer:  # and not a copy on which offbeat tries a step
+                    seen.setdefault("rates", []).append(round(self.param_groups[0]["lr"] * 1000))
                 super().step()
         optimizer = Recording(net.parameters(), 0.001)
     """

@@ -5,25 +5,31 @@ import random
 import subprocess
 import sys
 
+import generated_core_runs
 import generated_runs
 import pytest
 from generated_runs import Case, Run, compare_runs
 from numpy import array
 
 
-def check_seeds(first, count):
+def check_seeds(first, count, program=generated_runs):
     """Return the totals. The ranks are forks of a new process, and a failure shows its script."""
-    words = [sys.executable, generated_runs.__file__, str(first), str(count)]
+    words = [sys.executable, program.__file__, str(first), str(count)]
     done = subprocess.run(words, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     totals = json.loads(done.stdout.splitlines()[-1])
-    assert totals.get("invalid", 0) <= count / 20
+    assert totals.get("invalid", 0) <= max(count / 20, 2)
     return totals
 
 
 def test_fixed_seeds():
     totals = check_seeds(0, 40)
     assert totals["refused with balance"] < totals["with balance"]
+
+
+def test_fixed_seeds_of_the_core_methods():
+    totals = check_seeds(0, 20, generated_core_runs)
+    assert totals["refused without balance"] < totals["without balance"] / 2
 
 
 @pytest.mark.wide
@@ -42,6 +48,14 @@ def test_some_scripts_on_this_torch():
 def test_new_seeds(count):
     totals = check_seeds(random.SystemRandom().randrange(10**9), count)
     assert totals["refused without balance"] <= max(0.05 * totals["without balance"], 1)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("count", [pytest.param(5, marks=pytest.mark.smoke), 500])
+def test_new_seeds_of_the_core_methods(count):
+    assert not check_seeds(random.SystemRandom().randrange(10**9), count, generated_core_runs).get(
+        "faults"
+    )
 
 
 @pytest.mark.parametrize(

@@ -78,14 +78,13 @@ def test_a_core_method_trains_as_well_as_ddp(tmp_path, run_ddp, launcher, method
     assert first["seen"] == second["seen"] == reference["seen"]
     assert first["loss"] == pytest.approx(reference["loss"], abs=0.15)  # it begins at 1.4
     assert first["loss"] != reference["loss"]
-    if "no_loader" not in habits:  # all have the mean after the epoch's last step
-        assert_same_weights(first["model"], second["model"])
+    assert_same_weights(first["model"], second["model"])
 
 
 @pytest.mark.wide
 @pytest.mark.parametrize(
-    "method",
-    [*CORE_METHODS, "allreduce(compressor=int4)", "motef-pairs", "allreduce(compressor=rotated2)"],
+    "method",  # those whose result does not depend on the ranks' speeds
+    ["motef-auto", "allreduce(compressor=int4)", "motef-pairs", "allreduce(compressor=rotated2)"],
 )
 def test_both_launchers_give_one_model(tmp_path, method):
     patched = run_torchrun(tmp_path, "clip", ranks=4, method=method)
@@ -110,7 +109,7 @@ def test_the_script_sees_the_mean_after_each_epoch(tmp_path, method, habits):
     steps = {"local_steps": 5} if method == "async-diloco" else {}
     run = run_launch(tmp_path, f"batch_norm {habits}", method=method, metric="val loss", **steps)
     assert_same_weights(torch.load(run.out / "epoch-3.pt")["model"], run.ranks[1]["model"])
-    assert "take their mean after each epoch's 16 batches" in run.output
+    assert "Evaluations and checkpoints have the ranks' mean" in run.output
     assert run.summary["val_loss"] == pytest.approx(run.ranks[1]["loss"], abs=1e-6)
     assert not run.summary["is_own_model"]
 
@@ -128,11 +127,10 @@ def test_asgrad_looks_ahead_only_between_forward_and_backward(tmp_path, launcher
     assert lead > 1 if momentum else -0.5 < lead <= 0
 
 
-def test_without_a_loader_the_script_sees_its_own_model_and_is_told_so(tmp_path):
+def test_without_a_loader_the_script_sees_the_mean_too(tmp_path):
     run = run_launch(tmp_path, "no_loader", method="motef-auto", metric="val loss")
-    assert run.ranks[0]["loss"] != run.ranks[1]["loss"]
-    assert "have rank 0's own model" in run.output
-    assert run.summary["is_own_model"]
+    assert run.ranks[0]["loss"] == run.ranks[1]["loss"]
+    assert not run.summary["is_own_model"]
     assert "DataLoader" in run.summary["resize_obstacle"]
 
 

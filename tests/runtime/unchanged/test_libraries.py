@@ -84,9 +84,7 @@ def test_a_core_method_trains_an_example(tmp_path, run_ddp, name, method):
     lines = run_ddp("", 2, script).output.splitlines()
     expected = float(next(line for line in reversed(lines) if ", loss " in line).split()[-1])
     assert run.summary["loss"] == pytest.approx(expected, abs=0.25)
-    ends_within_epoch = name == "trainer" and method != "asgrad"
-    assert run.summary["is_own_model"] == ends_within_epoch
-    assert ("has ended within an epoch" in run.output) == ends_within_epoch
+    assert not run.summary["is_own_model"]  # also for Trainer, which ends within an epoch
 
 
 @pytest.mark.wide
