@@ -28,6 +28,7 @@ from offbeat.runtime.distributed.rounds.updates import HandedTransfer, RoundTime
 if TYPE_CHECKING:
     from offbeat.algorithms.gossip.async_allreduce import AsyncAllReduce
 
+MAX_WAITING_LAG = 2  # steps
 NO_REPORT = Report(0, 0, 0, 0, 0, step_s=0.0, transfer_s=math.inf)
 
 
@@ -97,7 +98,9 @@ class GradientUpdates(Updates[GradientDetail]):
 
     def count_needed_rounds(self, mailbox: RoundMailbox) -> int:
         """Make the script wait as ``GradientRound.add_gradient`` does, which gives the reasons."""
-        if self._round.deadlines.is_straggler(self._me):
+        # A replica that must take every step can catch up only while the others wait.
+        lag = 0 if self._schedule is None else self._schedule.count_lag(self._me)
+        if self._round.deadlines.is_straggler(self._me) or lag > MAX_WAITING_LAG:
             backlog = len(mailbox.handovers) - max(mailbox.sent - 1, 0)
             return mailbox.rounds + 1 if backlog >= MAX_UNSENT else 0
         needed = mailbox.next_round + 1 - self._method.usual_delay

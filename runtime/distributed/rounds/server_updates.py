@@ -7,6 +7,7 @@ with an update of their own. Within a round, updates arrive in the order of the 
 
 import math
 from abc import abstractmethod
+from collections import deque
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
@@ -32,6 +33,7 @@ from offbeat.runtime.distributed.rounds.updates import RoundTimes, Updates
 from offbeat.runtime.experiment.script_server import Trace
 
 NO_JOB = -1
+TIMED_ROUNDS = 8
 REPORT_NUMBERS = 8  # of a ``JobReport``, before its trace
 
 
@@ -213,6 +215,8 @@ class WindowUpdates(ServerUpdates):
     Attributes:
         grace_s: The length of the next window. None means that no speed is known yet. The first
             update then has one step, and the window lasts ``local_steps`` times as long as that.
+        step_s: If it is known and all replicas take every step, the fastest one's time for a step.
+            A wait is then lost for good, so a window lasts only a step, or as long as a transfer.
         began_s: The time at which the script's job began.
         corrects_drift: Whether the values also have the changes of the control variates. They
             have from the round after the first report of a replica's own data.
@@ -225,6 +229,8 @@ class WindowUpdates(ServerUpdates):
         self._local_steps = local_steps
         self.corrects_drift = corrects_drift
         self.grace_s: float | None = None
+        self.step_s = math.inf
+        self._transfers_s = deque[float](maxlen=TIMED_ROUNDS)  # with any wait for other replicas
         self.began_s = -math.inf
 
     def choose_layout(self, number: int) -> int:
@@ -240,6 +246,12 @@ class WindowUpdates(ServerUpdates):
         self.corrects_drift |= any(one.report.has_own_data for one in results)
         return finished.mean if results else None
 
+    def make_step(self, finished: FinishedRound, transfer_s: float) -> Step[ServerDetail]:
+        step = super().make_step(finished, transfer_s)
+        if step.mean is not None:
+            self._transfers_s.append(transfer_s)
+        return step
+
     def voids_errors(self, finished: FinishedRound, has_new_workers: bool) -> bool:
         results = (_read_note(node, note) for node, note in finished.notes.items() if note.report)
         return self.corrects_drift and (
@@ -250,7 +262,7 @@ class WindowUpdates(ServerUpdates):
         opened_s = max(times.requested_s, times.ended_s)
         if (grace_s := self.grace_s) is None:
             grace_s = self._local_steps * max(opened_s - max(times.ended_s, self.began_s), 0.0)
-        return opened_s + grace_s
+        return opened_s + min(grace_s, max(self.step_s, min(self._transfers_s, default=0.0)))
 
     def dump_state(self) -> Any:
         return msgspec.msgpack.encode([self.corrects_drift])

@@ -24,6 +24,10 @@ class SharedSchedule:
         self._next_steps[replica] = info.run_step + 1
         self._settings.setdefault(info.run_step, info.settings)
 
+    def count_lag(self, replica: int) -> int:
+        """Return by how many steps a replica's gradients are behind those of the furthest."""
+        return max(self._next_steps) - self._next_steps[replica] if self._next_steps else 0
+
     def find_settings(self) -> Settings:
         """Return the settings for the step that has the latest gradient."""
         step = math.ceil(fmean(self._next_steps)) - 1

@@ -12,7 +12,9 @@ replica that misses a window keeps its old start, and so sends a stale update.
   the orders in which the updates could have arrived.
 - A call that all ranks make, such as ``averaged``, ends their jobs early. So it shows the server's
   model, including all local steps.
-- In a loop in which all ranks take every step, DyLU is off, and each window has all ranks.
+- In a loop in which all ranks take every step, DyLU is off, and each window has all ranks. In an
+  unchanged script it is off too, since a rank with a shorter job would only fall further behind.
+  But its windows are short, and a slow rank misses them.
 
 A round may also carry the changes of the control variates in ``drift.py``. Only a script's batches
 show whether the ranks share their data. So by default, all replicas begin that correction after the
@@ -313,8 +315,8 @@ class DelayedNesterovStepper(Stepper, RoundMethod[ServerDetail]):
         self._steps += 1
         self._seconds += self._timer.end_step()
         self._detector.end_step()
-        job_steps = self._job.steps if self._follows_clock else self._setup.local_steps
-        if self._steps >= job_steps:
+        is_dynamic = self._follows_clock and not self._setup.is_unchanged
+        if self._steps >= (self._job.steps if is_dynamic else self._setup.local_steps):
             self.flush()
         else:
             self.rounds.catch_up()
@@ -422,6 +424,9 @@ class DelayedNesterovStepper(Stepper, RoundMethod[ServerDetail]):
         self._updates.grace_s = server.find_window_s()
         reports = self._reports | {result.replica: result.report for result in detail.results}
         self._reports = {node: reports[node] for node in detail.workers if node in reports}
+        if self._setup.is_unchanged and not server.has_given_window:
+            steps_s = (report.seconds / report.steps for report in self._reports.values())
+            self._updates.step_s = min(steps_s, default=math.inf)
         # After a meeting, a job that has not begun starts from the latest model.
         has_new_start = (mean is not None) if self._has_met else (self._job != job)
         has_begun = self._steps > 0

@@ -199,6 +199,11 @@ class ReplicatedServer(ScriptServer):
         plan.start(cast(Server, self))
         self._queues |= {node: before[node][:1] for node in workers if before.get(node)}
 
+    @property
+    def has_given_window(self) -> bool:
+        """Whether the user has set the length of the grace windows."""
+        return has_windows(self._plan) and self._plan.grace_s is not None
+
     def find_window_s(self) -> float | None:
         """Return the length of the next grace window; None if it depends on unknown speeds."""
         plan = self._plan

@@ -179,6 +179,8 @@ class StoreRounds:
 
     def expect_batch(self, has_batch: bool) -> None:
         self.mailbox.batch_began_s = time.monotonic() if has_batch else None
+        if self.mailbox.has_bounded_lead:  # the script may have waited for that bound
+            self.free_s = time.monotonic()
 
     def send_early(self, early: EarlyUpdate | None) -> None:
         with self.mailbox.changed:
