@@ -194,24 +194,29 @@ def wrap_ddp_forward(before: Callable[..., Any], after: Callable[..., Any]) -> N
         setattr(DistributedDataParallel, name, torch.compiler.disable(method))
 
 
-def call_before_forward(module: nn.Module, function: Callable[[], None]) -> Callable[[], None]:
-    """Call ``function`` whenever a module is called, and return a function that undoes that.
+class CallBeforeForward:
+    """Calls a ``function`` whenever a ``module`` is called, until ``remove``.
 
-    Unlike a hook, this stays out of copies, pickles, scripted modules and compiled graphs.
+    Unlike a hook, it stays out of copies, pickles, scripted modules and compiled graphs.
     """
-    earlier = module._compiled_call_impl
 
-    def call(*arguments: Any, **named: Any) -> Any:
+    def __init__(self, module: nn.Module, function: Callable[[], None]) -> None:
+        self._module, self._function = module, function
+        self._earlier = module._compiled_call_impl
+        module._compiled_call_impl = self
+
+    def __call__(self, *arguments: Any, **named: Any) -> Any:
         if not torch.compiler.is_compiling():
-            function()
-        return (earlier or module._call_impl)(*arguments, **named)
+            self._function()
+        return (self._earlier or self._module._call_impl)(*arguments, **named)
 
-    def undo() -> None:
-        if module._compiled_call_impl is call:
-            module._compiled_call_impl = earlier
+    def __reduce__(self) -> tuple[type[None], tuple[()]]:
+        return type(None), ()
 
-    module._compiled_call_impl = call
-    return undo
+    def remove(self) -> None:
+        """Leave the module as it was."""
+        if self._module._compiled_call_impl is self:
+            self._module._compiled_call_impl = self._earlier
 
 
 def detach_reducer(wrapper: DistributedDataParallel) -> None:

@@ -18,7 +18,7 @@ from torch import nn
 from torch.optim import Optimizer
 
 from offbeat.runtime.distributed.torch_internals import (
-    call_before_forward,
+    CallBeforeForward,
     list_tensors,
     wrap_attribute,
 )
@@ -58,7 +58,7 @@ class Looks:
         self._sites: set[Hashable] = set()  # of the looks since the last step
         self._earlier: deque[set[Hashable]] = deque(maxlen=HABIT_STEPS)
         self._has_stepped = self._is_in_state_dict = False
-        self._undo = [call_before_forward(model, self._note_forward) for model in self._models]
+        self._undo = [CallBeforeForward(one, self._note_forward).remove for one in self._models]
         self._undo += [
             optimizer.register_load_state_dict_post_hook(lambda _: note_load(True)).remove
             for optimizer in optimizers

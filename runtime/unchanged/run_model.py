@@ -142,7 +142,7 @@ class RunModel:
         with self._changed:
             self._detector.end_step()
             self._is_in_step, self.is_shared = False, is_shared
-            self._fetched = self._before_load = None
+            self._fetched, self._before_load, self._hidden = None, None, []
         self._exchange.forget_passed()
 
     # -- Looks -------------------------------------------------------------------------------------
@@ -161,7 +161,7 @@ class RunModel:
         weights = self._swapped[: len(parameters.sizes)]
         return torch.cat([one.own.reshape(-1).to(parameters.dtype) for one in weights])
 
-    def show(self, has_stepped: bool) -> bool:
+    def show(self) -> bool:
         """Put the run's model into the modules, unless the script has swapped in other weights.
 
         Returns:
@@ -176,7 +176,7 @@ class RunModel:
                 if was_shown:
                     self.undo_hiding()
                 return True
-        request = ModelRequest(self._turns.place.batches, has_stepped)
+        request = ModelRequest(self._turns.place.batches)
         if self._fetched is None or self._fetched[0] != request:
             self._fetched = request, self._machine.share(request, self._fetch, self._timeout_s)
         if (model := self._fetched[1]) is None:

@@ -471,7 +471,7 @@ class UnchangedScript:
     def _show_model(self) -> None:
         if (stepped := self._stepped) is not None:
             with self._being_busy(), unobserved():
-                is_shown = stepped.run_model.show(self._phase is Phase.BETWEEN_STEPS)
+                is_shown = stepped.run_model.show()
             self.takeover.records.has_own_model = stepped.has_own_models and not is_shown
 
     def _hide_model(self) -> None:

@@ -24,10 +24,9 @@ NO_VERSION = -1  # of a replica whose script has swapped in other weights
 
 
 class ModelRequest(NamedTuple):
-    """Asks for the model after so many ``batches``, before or after the step that follows them."""
+    """Asks for the model after so many ``batches``, also on a rank that has skipped their step."""
 
     batches: int
-    has_stepped: bool
 
 
 class ModelOffer(NamedTuple):

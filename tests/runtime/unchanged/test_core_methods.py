@@ -186,6 +186,21 @@ def test_all_processes_of_a_machine_evaluate_the_runs_model(train, method):
 
 
 @pytest.mark.wide
+def test_a_copy_of_a_compiled_model_is_on_its_own(train):
+    end = """
+        twin = copy.deepcopy(net)
+        torch.save(net, f"whole-{rank}.pt")
+        torch.jit.script(twin._orig_mod)
+        with torch.no_grad():
+            seen["equal"] = torch.equal(twin(X), net(X))
+            twin._orig_mod[2].bias += 1
+            seen["moved"] = (twin(X) - net(X)).mean().item()
+    """
+    run = train("motef-auto", "patch_ddp", 5, 'net = torch.compile(net, backend="eager")', end=end)
+    assert (run.ranks[0]["equal"], run.ranks[0]["moved"]) == (True, pytest.approx(1))
+
+
+@pytest.mark.wide
 def test_a_look_in_every_step_sends_nothing(train):
     step = "optimizer.step()\nseen['average'] = flatten(net.state_dict().values())"
     plain, looking = (train("motef-pairs", steps=100, **more) for more in ({}, {"step": step}))
