@@ -129,14 +129,20 @@ def test_only_a_step_on_a_local_gradient_is_refused(tmp_path, write, has_own_ste
         assert read_ranks(run) == read_ranks(run_torchrun(tmp_path, script=script))
 
 
-@pytest.mark.each(1)
-@pytest.mark.parametrize("method", ["allreduce", "asgrad"])
-def test_a_rank_that_ends_early_is_named(tmp_path, write, method):
-    script = write("loader = list(loader)[: 20 - 9 * rank]\ntrain(model := DDP(net))")
-    run = run_launch(tmp_path, script=script, method=method)
+ENDS_EARLY = "loader = list(loader)[: 20 - 9 * rank]\ntrain(model := DDP(net))"
+
+
+def test_a_rank_that_ends_early_is_named(tmp_path, write):
+    run = run_launch(tmp_path, script=write(ENDS_EARLY), method="allreduce")
     assert run.code == 5
     assert "w1 has ended after step" in read_logs(run)
     assert "AssertionError" not in read_logs(run)
+
+
+@pytest.mark.each(3)
+@pytest.mark.parametrize("method", ["asgrad", "delayed-nesterov-auto", "motef-auto"])
+def test_a_rank_that_ends_early_holds_up_no_round_of_a_core_method(tmp_path, write, method):
+    assert run_launch(tmp_path, script=write(ENDS_EARLY), method=method).summary["step"] == 20
 
 
 @pytest.mark.parametrize(
