@@ -265,6 +265,8 @@ class SteppedTraining(ReplicaTraining):
             if can_communicate := replica.can_communicate:
                 self._turns.end()
             self._prepare_meeting(is_replaced=kept is not None)
+            if can_communicate and self.is_asynchronous:  # its last rounds need the method's scale
+                replica.synchronize(checks_model=False)
             self._scales.close()
             buffers = [(buffer, buffer.clone()) for buffer in self.model.buffers()]
             replica.close()

@@ -93,6 +93,7 @@ class AsyncDiLoCoStepper(OuterStepper, RoundMethod[OuterDetail]):
         rounds.use_updates(self._updates)
         self._access = Access.READ
         self._is_in_step = False
+        self._is_replaced = False  # whether the script has given up its local steps, before the end
         self._has_edit = False  # whether the next round has to wait for the script's new weights
         self._speeds: dict[int, float] = {}  # the batches per second of each other replica
 
@@ -311,6 +312,12 @@ class AsyncDiLoCoStepper(OuterStepper, RoundMethod[OuterDetail]):
                 pass  # leaving the block writes the round's model to the parameters
 
     # -- Meetings --------------------------------------------------------------------------------
+
+    def accept_edits(self, is_replaced: bool) -> None:
+        self._is_replaced = is_replaced
+        if not is_replaced:
+            self._check_edits()
+            self.anchors.detector.end_step()
 
     def settle(self) -> None:
         has_changed, is_held = self._processes.find_maxima(

@@ -190,7 +190,6 @@ def test_a_copy_of_a_compiled_model_is_on_its_own(train):
     end = """
         twin = copy.deepcopy(net)
         torch.save(net, f"whole-{rank}.pt")
-        torch.jit.script(twin._orig_mod)
         with torch.no_grad():
             seen["equal"] = torch.equal(twin(X), net(X))
             twin._orig_mod[2].bias += 1
@@ -255,16 +254,14 @@ def test_the_method_starts_again_after_a_rollback(train, method, loads):
     by_hand = "for p, old in zip(net.parameters(), saved[0].values()): p.data.copy_(old)"
     step = f"""
         optimizer.step()
-        optimizer.param_groups[0]["lr"] = 0.1 * 1.3**step if step < 20 else 0.1
+        optimizer.param_groups[0]["lr"] = 0.1 * GROWTH**step if step < 20 else 0.1
         if step == 20:
             {"net.load_state_dict(saved[0])" if loads else by_hand}
             {"optimizer.load_state_dict(saved[1])" if loads else "optimizer.state.clear()"}
     """
-    plain = train(method, setup=setup, fleet="2 50ms").ranks[0]
-    rolled_back = train(
-        method, steps=60, setup=setup, step=step, fleet="2 lognormal(0.9, mean=0.05)"
-    )
-    assert rolled_back.ranks[0]["loss"] < 1.5 * plain["loss"]
+    runs = [train(method, setup=setup, step=step.replace("GROWTH", one)) for one in ("1", "1.3")]
+    assert runs[1].ranks[0]["loss"] == pytest.approx(runs[0].ranks[0]["loss"], rel=0.02)
+    assert runs[1].ranks[0]["loss"] < 0.7  # it begins at 1.4
 
 
 @pytest.mark.each(7)

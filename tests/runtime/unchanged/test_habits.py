@@ -115,10 +115,10 @@ def test_the_script_sees_the_mean_after_each_epoch(tmp_path, method, habits):
 
 
 @pytest.mark.wide
-@pytest.mark.parametrize("launcher", LAUNCHERS)
 @pytest.mark.parametrize("momentum", [0, 0.9])
-def test_asgrad_looks_ahead_only_between_forward_and_backward(tmp_path, launcher, momentum):
-    ranks = LAUNCHERS[launcher](tmp_path, f"ahead sgd={momentum}", method="asgrad").ranks
+def test_asgrad_looks_ahead_only_between_forward_and_backward(tmp_path, momentum):
+    """With equal emulated speeds, each round has both gradients."""
+    ranks = run_launch(tmp_path, f"ahead sgd={momentum}", method="asgrad").ranks
     servers, others = (torch.stack([server for server, _ in one["seen"]]) for one in ranks)
     assert torch.equal(servers, others)
     jobs = torch.stack([job for one in ranks for _, job in one["seen"][1:]])

@@ -70,7 +70,7 @@ class PeerDiLoCoStepper(AsyncDiLoCoStepper):
             self._remote.apply_mean(mean, detail)
 
     def flush(self) -> None:
-        while self._list_unsent():
+        while self._list_unsent() and not self._is_replaced:
             self.rounds.wait_until(lambda: not self.pacer.is_sending)
             if self.pacer.is_sending:  # this replica has left
                 return
