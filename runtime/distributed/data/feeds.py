@@ -318,7 +318,9 @@ class SamplerFeed:
         last_samples: The size of the last batch.
     """
 
-    def __init__(self, loader: Iterable[Any], sampler: SharedBatchSampler) -> None:
+    def __init__(
+        self, loader: Iterable[Any], sampler: SharedBatchSampler, is_derived: bool = False
+    ) -> None:
         if not getattr(loader, "in_order", True):
             raise ConfigError(
                 "loader: with in_order=False it does not show which batches have been used. Leave "
@@ -326,7 +328,7 @@ class SamplerFeed:
             )
         self.loader = loader
         self.sampler = sampler
-        self.is_derived = getattr(loader, "batch_sampler", None) is not sampler
+        self.is_derived = is_derived
         self._source = loader
         if self.is_derived:
             self._source = copy(loader)
@@ -448,4 +450,4 @@ def derive_shared_feed(feed: LoaderFeed) -> SamplerFeed | None:
         seed=own.seed,
         drop_last=loader.batch_sampler.drop_last,  # type: ignore[union-attr]
     )
-    return SamplerFeed(loader, sampler)
+    return SamplerFeed(loader, sampler, is_derived=True)
