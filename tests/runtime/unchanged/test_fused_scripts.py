@@ -39,6 +39,8 @@ def train_both_ways(folder, monkeypatch, launcher, method, habits):
 @pytest.mark.parametrize("device", DEVICES)
 def test_a_script_ends_where_the_array_code_does(device, method, launcher, tmp_path, monkeypatch):
     stages, tolerance = METHODS[method]
+    if launcher == "patch_ddp" and method.startswith(("asgrad", "delayed")):
+        tolerance = 0.005  # real ranks' messages reach the server in another order in each run
     plain, fused = train_both_ways(tmp_path, monkeypatch, launcher, method, device)
     if device and method.startswith("delayed"):  # its server and its quantiser are on the host
         stages = set()
