@@ -342,7 +342,7 @@ def test_buffers_follow_rank_zero_and_equal_ones_never_go_back(train, method, la
         assert (one["code"], one["calls"]) == ([1, 1], list(range(1, 41)))
 
 
-@pytest.mark.each(4)
+@pytest.mark.each(3)
 @pytest.mark.parametrize("method", ["delayed-nesterov-auto", "async-allreduce"])
 @pytest.mark.parametrize("launcher", LAUNCHERS)
 def test_in_a_port_an_epoch_of_a_distributed_sampler_has_each_sample_once(

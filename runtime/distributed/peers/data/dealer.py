@@ -56,10 +56,9 @@ class ListDealer(Dealer):
 class DealtFeed(SamplerFeed):
     """Reads those batches of a ``SharedBatchSampler`` that the ledger reserves for a machine."""
 
-    def __init__(
-        self, loader: Iterable[Any], sampler: SharedBatchSampler, session: PeerSession
-    ) -> None:
-        super().__init__(loader, sampler)
+    def __init__(self, feed: SamplerFeed, session: PeerSession) -> None:
+        loader = feed.loader
+        super().__init__(loader, feed.sampler, feed.is_derived)
         self._session = session
         self._start: Ranges | None = None
         self._list = ListDealer()
@@ -423,7 +422,7 @@ class LedgerDealer:
                 "offbeat.get_world_size() and offbeat.get_rank()."
             )
         if isinstance(feed, SamplerFeed):
-            feed = DealtFeed(loader, sampler, self._session)
+            feed = DealtFeed(feed, self._session)
         self.position.add_feed(feed, MAX_LOADERS)
         if isinstance(feed, LoaderFeed) and self._state.has_loaded:
             self._restore_own_loader(feed)
