@@ -491,8 +491,10 @@ class UnchangedScript:
 
     def _end_loop(self) -> None:
         if not self._is_busy and self._phase in (Phase.BETWEEN_STEPS, Phase.AFTER_BACKWARD):
+            is_local = self._phase is Phase.AFTER_BACKWARD
+            is_local = is_local and not self._training.model.require_backward_grad_sync
             with self._being_busy(), unobserved():
-                self._end_epoch(Stage.LOOP_END)
+                self._end_epoch(Stage.LOCAL_LOOP_END if is_local else Stage.LOOP_END)
 
     def _end_epoch(self, stage: Stage) -> None:
         if (stepped := self._stepped) is not None and stepped.end_epoch(stage):

@@ -89,7 +89,10 @@ class SteppedTraining(ReplicaTraining):
             channel, model.list_shared_buffers, setup.round_steps, model_bytes
         )
         self.run_model = RunModel(replica, channel, board, self._turns, self._buffers)
-        self._skips = SkippedSteps(parameters.parameters(), setup.name)
+        optimized = set().union(*map(list_parameter_ids, optimizers))
+        self._skips = SkippedSteps(
+            [p for p in parameters.parameters() if id(p) in optimized], setup.name
+        )
         self._still = self._hold_still_entries()
         self._kept: KeptState | None = None
         self._is_missed = False
@@ -232,7 +235,7 @@ class SteppedTraining(ReplicaTraining):
     def end_epoch(self, stage: Stage) -> bool:
         """Give all ranks the run's model, if their epochs end here. Return whether they do."""
         run_model, turns = self.run_model, self._turns
-        if run_model.is_shared or self._is_calibrated:
+        if (run_model.is_shared and not turns.has_open_step) or self._is_calibrated:
             return False
         if turns.decide(run_model.find_edit())[0]:  # which the next batch decides on
             run_model.undo_hiding()

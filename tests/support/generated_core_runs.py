@@ -51,18 +51,6 @@ def find_split_models(case, run, reference):
     script = case.script
     has_epochs = script.sampler != "none" and script.loop in (None, "skips_batches")
     has_epochs &= script.loader != "read_ahead" and script.average != "wrapper"
-    # After a load or a skip, a last batch within no_sync() hides the epoch's end.
-    is_hidden = script.no_sync and script.accumulate > 1 and script.leftover != "step"
-    has_epochs &= not (
-        is_hidden
-        and (
-            script.evaluation == "swapped"
-            or script.resume
-            or script.skip
-            or script.scaler
-            or script.retry
-        )
-    )
     kinds = ["shown"] * (script.evaluation not in ("first_rank", "saved")) + ["epoch"] * has_epochs
     for kind in kinds:
         own, plain = ([rank[kind] for rank in one.ranks] for one in (run, reference))

@@ -30,6 +30,7 @@ class Stage(IntEnum):
     LOOP_END = 2
     DROPPED_GRADIENT = 3
     REPLACED_WEIGHTS = 4
+    LOCAL_LOOP_END = 5  # after a batch within no_sync(), which may follow all of the above
 
 
 class Place(NamedTuple):

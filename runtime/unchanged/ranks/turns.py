@@ -44,6 +44,7 @@ class Turns:
         self._step_batches = 1  # of the last step
         self._unstepped = 0  # the batches since then
         self._may_be_behind = self._is_in_batch = False
+        self._has_gap = False  # a step of several batches, in which others may have taken more
         self.decisions = 0
         self.on_pass: Callable[[], None] = lambda: None
 
@@ -51,6 +52,11 @@ class Turns:
     def place(self) -> Place:
         """Where the script is."""
         return self._board.own.place
+
+    @property
+    def has_open_step(self) -> bool:
+        """Whether other replicas may have stepped on a batch on which this one has not."""
+        return self._unstepped > 0
 
     def decide(self, *values: float) -> list[float]:
         """Return the largest of each value among this replica's processes."""
@@ -95,8 +101,8 @@ class Turns:
         if is_missed:
             self._unstepped = max(self._unstepped - self._step_batches, 0)
         else:
-            # It may have kept the gradient of a step that the others have taken.
-            self._may_be_behind &= self._unstepped > 1
+            self._has_gap |= self._may_be_behind and self._unstepped > 1
+            self._may_be_behind = False
             self._step_batches, self._unstepped = max(self._unstepped, 1), 0
         with self._board.changed:
             self._board.begin_step()
@@ -170,8 +176,9 @@ class Turns:
         batches, calls, _ = self.place
         self._move_to(Place(batches, calls + 1))
         self.on_pass()
-        if self._may_be_behind:
+        if self._may_be_behind or self._has_gap:
             self._catch_up()
+            self._has_gap = False
             self._may_be_behind = not self._is_in_batch and self._unstepped > 0
 
     # -- Decisions of all replicas -----------------------------------------------------------------
@@ -197,7 +204,7 @@ class Turns:
 
     def pass_meeting(self) -> None:
         """Count the collective calls that have followed ``agree``."""
-        self._may_be_behind, self._unstepped = False, 0
+        self._may_be_behind, self._has_gap, self._unstepped = False, False, 0
         self.enter_call()
 
     def end(self) -> None:

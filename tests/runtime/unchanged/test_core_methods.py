@@ -277,6 +277,20 @@ def test_a_rank_that_skips_steps_holds_up_no_round(train, method, launcher):
     assert first["loss"] == second["loss"] < 0.7  # it begins at 1.4
 
 
+@pytest.mark.each(2)
+@pytest.mark.parametrize("method", ["motef-pairs", "asgrad"])
+def test_a_rank_that_keeps_the_gradient_of_a_skipped_step_holds_up_no_later_call(train, method):
+    step = """
+        if rank == 0 or step % 5 != 1:
+            optimizer.step()
+            net.zero_grad()
+        if step % 5 == 4:
+            dist.all_reduce(torch.ones(1))
+    """
+    first, second, *_ = train(method, setup="optimizer.zero_grad = lambda: None", step=step).ranks
+    assert first["loss"] == second["loss"] < 0.7  # it begins at 1.4
+
+
 @pytest.mark.each(6)
 @pytest.mark.parametrize("method", ALL)
 def test_without_a_step_no_gradient_moves_a_weight(train, method):

@@ -33,9 +33,15 @@ def test_fixed_seeds_of_the_core_methods():
 
 
 @pytest.mark.wide
-@pytest.mark.parametrize("seed", [100137, 200683, 200770, 300372])  # each has shown a rare fault
+@pytest.mark.parametrize("seed", [100137, 200683, 200770, 300372, 401174])  # of rare faults
 def test_rare_combinations(seed):
     assert not check_seeds(seed, 1).get("faults")
+
+
+@pytest.mark.wide
+@pytest.mark.parametrize("seed", [30023, 30086])
+def test_rare_combinations_of_the_core_methods(seed):
+    assert not check_seeds(seed, 1, generated_core_runs).get("faults")
 
 
 @pytest.mark.wide
