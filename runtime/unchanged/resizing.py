@@ -73,7 +73,7 @@ class BatchResizer:
         self._named: set[int] = set()  # the ranks that the log has called slow
         self._steps = self._step_batches = 0
         self._due_step = 1
-        self._has_grown = self._has_explained = self.has_resized = False
+        self._has_grown = self._has_explained = self._has_planned = self.has_resized = False
         self._began_s = self._waited_s = 0.0
         self._last: LoaderPass | None = None
         self._model = nn.Module()
@@ -151,7 +151,8 @@ class BatchResizer:
                 self.has_resized |= len(set(self._sizes)) > 1
             first = max(offer.position for offer in offers)
             self._plan(current, first, [one.batches[first - one.position :] for one in offers])
-        self._report_sizes(current.batch_size or 1)
+        if self._has_planned:
+            self._report_sizes(current.batch_size or 1)
         self._explain_waits([offer.waiting_share for offer in offers], current.batch_size or 1)
         return True
 
@@ -166,7 +167,8 @@ class BatchResizer:
             size = len(batches[0])
             if all(len(batch) == size for batch in batches):
                 sizes = self._sizes if size == current.batch_size else self._divide(size, ())
-                self.has_resized |= len(set(sizes)) > 1
+                if len(set(sizes)) > 1:
+                    self.has_resized = self._has_planned = True
                 pooled, start = [index for batch in batches for index in batch], sum(sizes[:rank])
                 current.indices.planned[position] = pooled[start : start + sizes[rank]]
 
@@ -198,7 +200,7 @@ class BatchResizer:
 
     def _explain_waits(self, shares: list[float], size: int) -> None:
         """Say once why nothing is resized, if a rank mostly waits."""
-        is_idle = self._steps >= IDLE_STEPS and max(shares) > 0.5 and not self.has_resized
+        is_idle = self._steps >= IDLE_STEPS and max(shares) > 0.5 and not self._has_planned
         if not is_idle or self._has_explained or dist.get_rank():
             return
         self._has_explained = True

@@ -239,6 +239,18 @@ def describe_errors(output):
     return "\n".join(line[:300] for line in dict.fromkeys(lines)) or output[-4000:]
 
 
+def find_kept_batches(case, run, reference):
+    """Return a fault if the balance has not relieved the straggler, although it could or said so.
+
+    The guide leaves it no batch to resize if a script reads ahead in an epoch of two steps.
+    """
+    own, plain = (sum(one.ranks[-1]["size"]) for one in (run, reference))
+    is_too_short = case.script.accumulate >= 12 and case.script.loader == "read_ahead"
+    is_expected = not is_too_short or "Its batches now have" in run.output
+    is_kept = case.is_balanced and own >= plain
+    return "the straggler has kept its batches" if is_kept and is_expected else ""
+
+
 def check_case(case, reference=None):
     """Run a case. After a refusal, follow its remedy."""
     reference = reference or run_script(case, is_plain=True)
@@ -248,10 +260,7 @@ def check_case(case, reference=None):
     if fault := compare_runs(case, run, reference):
         return Outcome(fault)
     if run.has_ended:
-        own, plain = (sum(one.ranks[-1]["size"]) for one in (run, reference))
-        return Outcome(
-            "the straggler has kept its batches" * bool(case.is_balanced and own >= plain)
-        )
+        return Outcome(find_kept_batches(case, run, reference))
     pattern = r"because (.*?)\. (Use ddp|Leave balance out)"
     if not (found := re.search(pattern, run.output)) or "AssertionError" in run.output:
         return Outcome(f"it hangs, or fails without a refusal:\n{describe_errors(run.output)}")
