@@ -13,6 +13,7 @@ from rich.text import Text
 
 from offbeat.core.errors import ConfigError
 from offbeat.core.logs import is_terminal
+from offbeat.core.script_kinds import ScriptKind
 from offbeat.core.shared_options import Default, expand_options
 from offbeat.deploy import render
 from offbeat.deploy.plan import SHIPPED, Deployment, image, plan, word
@@ -211,7 +212,7 @@ def _plan(file: Path, options: Mapping[str, Any], **settings: Any) -> Deployment
         arguments = "" if options["script_args"] == ADDRESS else options["script_args"]
         script = parse_script(file, arguments, options["nproc_per_node"])
         assert script is not None
-        settings["is_unchanged"] = options.get("ddp", False)
+        settings["kind"] = ScriptKind.UNCHANGED if options.get("ddp") else ScriptKind.PORTED
         return plan_script(script, run=options["name"], grace_s=options["grace_s"], **settings)
     if options.get("ddp"):
         raise ConfigError(f"--ddp is for a Python script, but {file} is not one. Leave it out.")
@@ -464,7 +465,7 @@ def _write_recipe(
         )
     if recipe != "ssh":  # which sets no limit
         console.print(f"note: {_describe_memory(deployment)}", soft_wrap=True)
-    if deployment.launch_options and not deployment.is_unchanged:
+    if deployment.launch_options and deployment.kind.keeps_state:
         has_volume = recipe in ("kubernetes", "kuberay")
         volume = "Each volume (--storage)" if has_volume else "Each run folder"
         console.print(

@@ -12,6 +12,7 @@ import tomli_w
 from offbeat.algorithms.gossip import Gossip
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import Unset
+from offbeat.core.script_kinds import ScriptKind
 from offbeat.core.text_files import read_text
 from offbeat.deploy.resources import (
     CORES_PER_GPU,
@@ -78,7 +79,7 @@ class Deployment:
         loaders: The data loaders that each process starts.
         launch_options: Those of ``offbeat launch``, if the script has a ``DistributedOptimizer``.
         grace_s: The time from SIGTERM to SIGKILL, for the last save; None for the recipe's default.
-        is_unchanged: Whether the script is a plain one for torchrun, which ``--ddp`` starts.
+        kind: How the script was written.
     """
 
     name: str
@@ -103,7 +104,7 @@ class Deployment:
     loaders: int = 0
     launch_options: Mapping[str, str] = field(default_factory=dict)
     grace_s: int | None = None
-    is_unchanged: bool = False
+    kind: ScriptKind = ScriptKind.PORTED
 
     @property
     def server_mb(self) -> int:
@@ -187,7 +188,7 @@ class Deployment:
         words += self._list_launch_options()
         if self.script is None:
             return ["peer", *words]
-        if self.is_unchanged:  # it chooses its own GPUs
+        if self.kind.has_global_ranks:  # it chooses its own GPUs
             return self._launch(self.script, words)
         on = device or ("cuda:0" if self.cuda else "cpu")
         return self._launch(self.script, [*words, "--device", on])
@@ -208,7 +209,7 @@ class Deployment:
 
     def _launch(self, script: Script, words: list[str]) -> list[str]:
         several = ["--nproc-per-node", str(script.processes)] if script.processes > 1 else []
-        option = "--ddp" if self.is_unchanged else "--script"
+        option = self.kind.option
         return ["launch", *words, *several, option, script.path, "--", *script.arguments]
 
     def known(self, keys: str) -> list[str]:

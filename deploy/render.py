@@ -146,7 +146,7 @@ def slurm(
         raise ConfigError(
             f"--per-machine must be from 1 to {MAX_TASKS_PER_MACHINE}, not {per_machine}"
         )
-    if plan.is_unchanged and plan.cuda and per_machine > 1:
+    if plan.kind.has_global_ranks and plan.cuda and per_machine > 1:
         raise ConfigError(
             "--per-machine shows each task only its own GPUs, but with --ddp a machine's ranks "
             f"must see all. Pass --nproc-per-node {per_machine} in its place."

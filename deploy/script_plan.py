@@ -5,6 +5,7 @@ from pathlib import Path
 from typing import Any
 
 from offbeat.core.errors import ConfigError, suggest_name
+from offbeat.core.script_kinds import ScriptKind
 from offbeat.deploy.plan import DEVICES, Deployment, checked, count_names, name_run, word
 from offbeat.deploy.resources import MIN_MEMORY_MB, parse_memory_mb
 from offbeat.deploy.scripts import Script, ship_script
@@ -44,7 +45,7 @@ def plan_script(
     memory: str = "",
     server_memory: str = "",
     engine: str = "zmq",
-    is_unchanged: bool = False,
+    kind: ScriptKind = ScriptKind.PORTED,
     **fields: Any,
 ) -> Deployment:
     """Like ``plan``, for machines that each start ``script``. The ``fields`` are the result's."""
@@ -61,9 +62,9 @@ def plan_script(
     else:
         hosts, names = None, count_names(prefix[1].format(run=name), nodes)
         processes = script.processes
-    if is_unchanged:
+    if not kind.keeps_state:
         options = _parse_settings(overrides, UNCHANGED_SETTINGS)
-        check_method_options(options | {"is_unchanged": True})
+        check_method_options(options | {"kind": kind})
     else:
         options = {"min_replicas": str(len(names) // 2 + 1), **_parse_settings(overrides, SETTINGS)}
     check_machines(len(names), int(options.get("min_replicas", 1)), bool(hosts and hosts.mailbox))
@@ -89,7 +90,7 @@ def plan_script(
         script=shipped,
         requirements=tuple(requirements),
         launch_options=options | {"run": name},
-        is_unchanged=is_unchanged,
+        kind=kind,
         **fields,
     )
 

@@ -187,11 +187,11 @@ class HostsDriver:
                 )
             stopped = [node for node, state in states.items() if isinstance(state, ExitCode)]
             is_over = SUCCEEDED in states.values() or CLOSED in states.values()
-            to_start = [] if is_over or self._request.is_unchanged else stopped
+            to_start = stopped if self._request.kind.keeps_state and not is_over else []
         else:
             self._prepare_hosts(states)
             states, to_start = dict.fromkeys(record.nodes, RUNNING), record.nodes
-        follower = (UnchangedFollower if self._request.is_unchanged else RunFollower)(
+        follower = (RunFollower if self._request.kind.keeps_state else UnchangedFollower)(
             self.launcher, self._request.out, states, record.min_replicas, record.workdir
         )
         code = follower.run(to_start)
@@ -271,7 +271,7 @@ class HostsDriver:
         facts = probe_hosts(self._logins, request.variables, self._list_crowded_logins())
         candidates = propose_host_files(self._listed, facts, request.processes)
         nodes = [node.name for node in candidates[0].nodes()]
-        given = len(nodes) if request.is_unchanged else request.forwarded.get("min_replicas")
+        given = request.forwarded.get("min_replicas") if request.kind.keeps_state else len(nodes)
         record.min_replicas = given if isinstance(given, int) else count_majority(len(nodes))
         check_machines(len(nodes), record.min_replicas, has_mailbox=False)
         self._check_can_continue(nodes, states)
@@ -323,7 +323,7 @@ class HostsDriver:
 
     def _push_recipe(self, hosts: Hosts, facts: Mapping[str, HostFacts]) -> None:
         request = self._request
-        shares, _ = share_hosts(hosts, facts, request.processes, request.is_unchanged)
+        shares, _ = share_hosts(hosts, facts, request.processes, request.kind)
         plan = Deployment(
             name=self._record.name,
             text="# The settings of this run are in its script.\n",
@@ -332,7 +332,7 @@ class HostsDriver:
             participants=tuple(shares),
             hosts=hosts,
             launch_options={"min_replicas": str(self._record.min_replicas)},
-            is_unchanged=request.is_unchanged,
+            kind=request.kind,
             grace_s=max(math.ceil(GRACE_S if request.grace_s is None else request.grace_s), 1),
         )
         workdir, layout = self._project.workdir, self._layout

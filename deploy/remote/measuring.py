@@ -233,12 +233,15 @@ class MeasuringDriver(TemporaryDriver):
             show_line("measuring the links, one at a time.")
 
     def _time_machines(self) -> dict[str, MachineTimes]:
-        if self._request.is_unchanged:
+        if self._request.kind.has_global_ranks:
             try:
                 entries = self._time_together()
             except ComputeError as error:
                 raise ComputeError(f"--ddp: with local steps, {error}") from None
-            return {node: summarize_machine(node, own, True) for node, own in entries.items()}
+            return {
+                node: summarize_machine(node, own, self._request.kind)
+                for node, own in entries.items()
+            }
         with self._starting_nodes() as pool:
             futures = {node: pool.submit(self._await_machine, node) for node in self._started}
             for future in as_completed(futures.values()):

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from offbeat.core.errors import ConfigError
+from offbeat.core.script_kinds import ScriptKind
 from offbeat.deploy.logins import Login
 from offbeat.deploy.remote.host_lists import LOCALHOST, Slots, is_loopback, name_hosts
 from offbeat.deploy.remote.probing import HostFacts
@@ -101,7 +102,10 @@ def _find_free_ports(count: int) -> int:
 
 
 def share_hosts(
-    hosts: Hosts, facts: Mapping[str, HostFacts], processes: int, is_unchanged: bool = False
+    hosts: Hosts,
+    facts: Mapping[str, HostFacts],
+    processes: int,
+    kind: ScriptKind = ScriptKind.PORTED,
 ) -> tuple[dict[str, NodeShare], list[str]]:
     """Return each node's share, and notes on GPUs that are idle or shared.
 
@@ -117,9 +121,9 @@ def share_hosts(
         assigns_gpus = all(host.device == "cpu" for host in entries)
         threads = max(cores // total, 1) if cores and len(nodes) > 1 else 0
         for index, node in enumerate(nodes):
-            has_own_gpus = assigns_gpus and groups and len(nodes) > 1 and not is_unchanged
+            has_own_gpus = assigns_gpus and groups and len(nodes) > 1 and not kind.has_global_ranks
             device = f"cuda:{index % groups}" if has_own_gpus else "cpu"
-            copy = nodes[0].name if is_unchanged else node.name
+            copy = nodes[0].name if kind.has_global_ranks else node.name
             shares[node.name] = NodeShare(login, device, threads, is_first=index == 0, copy=copy)
         if assigns_gpus and gpus not in (0, total):
             notes.append(

@@ -9,6 +9,7 @@ from dataclasses import replace
 
 from offbeat.algorithms.base import is_torch_ddp
 from offbeat.core.errors import ConfigError
+from offbeat.core.script_kinds import ScriptKind
 from offbeat.deploy.remote.driver import PreparedHosts
 from offbeat.deploy.remote.measuring import TemporaryDriver
 from offbeat.deploy.remote.request import HostsRequest
@@ -34,9 +35,11 @@ class RacingDriver(TemporaryDriver):
             HostError: A host has stopped replying.
         """
         request = replace(self._given, forwarded=options)
-        if is_torch_ddp(options["algorithm"]) and not request.is_unchanged:
+        if is_torch_ddp(options["algorithm"]) and not request.kind.has_global_ranks:
             # Only a script that starts as under torchrun has its own back end between the hosts.
-            request = replace(request, is_unchanged=True, forwarded={**options, "ported": True})
+            request = replace(
+                request, kind=ScriptKind.UNCHANGED, forwarded={**options, "ported": True}
+            )
         if self._prepared is None:
             self._open_run()
             self._request = request

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from offbeat.core.registry import FILE_REFERENCE
+from offbeat.core.script_kinds import ScriptKind
 from offbeat.deploy.remote.placement import NodeShare
 from offbeat.deploy.remote.variables import write_wrapper_call
 from offbeat.runtime.launch.method_options import METHOD_OPTIONS
@@ -29,7 +30,7 @@ class HostsRequest:
         forwarded: The options that each machine's ``offbeat launch`` gets, such as
             ``{"timeout_s": 20}``. True is a flag, a list repeats the option, and None or False
             leaves it out.
-        is_unchanged: Whether the script was given with ``--ddp``.
+        kind: How the script was written.
         include: Further paths or patterns to copy.
         exclude: Patterns of paths to leave here.
         variables: The values of ``--env``.
@@ -43,7 +44,7 @@ class HostsRequest:
     processes: int
     grace_s: float | None
     forwarded: Mapping[str, object]
-    is_unchanged: bool = False
+    kind: ScriptKind = ScriptKind.PORTED
     include: Sequence[str] = ()
     exclude: Sequence[str] = ()
     variables: Mapping[str, str] = field(default_factory=dict, repr=False)
@@ -70,7 +71,7 @@ class HostsRequest:
                 values = value if isinstance(value, list | tuple) else [value]
                 words += [option if one is True else f"{option}={one}" for one in values]
         script = self.module or os.path.relpath(self.script.resolve(), workdir or self.root)
-        if self.is_unchanged:
+        if self.kind is ScriptKind.UNCHANGED:
             words += ["--ddp", script]
         else:
             words += [MODULE_FLAG if self.module else "--script", script]

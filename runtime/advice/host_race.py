@@ -10,13 +10,13 @@ from time import monotonic
 
 from offbeat.algorithms.base import ALGORITHMS
 from offbeat.core.errors import ComputeError, ConfigError
+from offbeat.core.script_kinds import ScriptKind
 from offbeat.runtime.advice.script_study import DDP, HOOKS, MIN_LOCAL_STEPS, Choice, list_methods
 from offbeat.runtime.calibration.step_times import StepTime, summarize_steps
 from offbeat.runtime.distributed.peers.fleet.timed import TimingEntry
 from offbeat.runtime.distributed.peers.launch_settings import NO_BALANCE
 from offbeat.runtime.experiment.components import make_part
 from offbeat.runtime.experiment.training import is_all_reduce_sgd
-from offbeat.runtime.experiment.unchanged import BATCH_SIZE
 from offbeat.runtime.studies.race import MIN_GAIN
 
 MINUTES = 5.0
@@ -45,14 +45,14 @@ class HostRace:
     """Times DDP and then the candidates.
 
     Attributes:
-        is_unchanged: Whether the script was given with ``--ddp``.
+        kind: How the script was written.
         minutes: How long the race may take.
         further: The spec strings of the user's own entrants.
         times: The results so far.
         problems: Why each other candidate has no result.
     """
 
-    is_unchanged: bool
+    kind: ScriptKind
     minutes: float = MINUTES
     further: Sequence[str] = ()
     times: dict[Choice, StepTime] = field(default_factory=dict)
@@ -121,7 +121,7 @@ class HostRace:
 
     @property
     def _can_balance(self) -> bool:
-        return self.is_unchanged or self.times[REFERENCE].batches >= MIN_BATCHES
+        return self.kind.draws_own_batches or self.times[REFERENCE].batches >= MIN_BATCHES
 
     def _count_candidates(self) -> int:
         return len({INT4, TWO_BITS, PLAIN, *self._list_others()}) + self._can_balance
@@ -130,7 +130,7 @@ class HostRace:
         """Return the rest of the adviser's list, and first the user's own entrants."""
         best = self.choose()
         methods = list_methods(
-            is_unchanged=self.is_unchanged,
+            kind=self.kind,
             is_quantised=best.algorithm == INT4.algorithm,
             is_uneven=best.is_balanced,
             balances=best.is_balanced,
@@ -138,7 +138,7 @@ class HostRace:
             local_steps=MIN_LOCAL_STEPS,
             further=self.further,
         )
-        hooks = HOOKS if self.is_unchanged else {}  # a ported script only emulates them
+        hooks = {} if self.kind.wraps_optimizer else HOOKS  # a ported script only emulates them
         others = [one for one in (methods | hooks).values() if one != REFERENCE]
         return sorted(others, key=lambda one: one.algorithm not in self.further)
 
@@ -166,8 +166,8 @@ class HostRace:
         """Return the options of ``offbeat launch`` that select a method."""
         options: dict[str, object] = {"algorithm": choice.algorithm}
         if choice.is_balanced:
-            options["balance"] = BATCH_SIZE if self.is_unchanged else "micro-batches"
-        elif not self.is_unchanged:  # the script may have its own
+            options["balance"] = self.kind.balance
+        elif self.kind.wraps_optimizer:  # the script may have its own
             options["balance"] = NO_BALANCE
         if choice.local_steps:
             options["local_steps"] = choice.local_steps

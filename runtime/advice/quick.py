@@ -1,6 +1,7 @@
 """The quick answer: the soonest all-reduce among the candidates, by simulated timing alone."""
 
 from offbeat.core.errors import ConfigError
+from offbeat.core.script_kinds import ScriptKind
 from offbeat.runtime.advice.cluster import has_unequal_workers
 from offbeat.runtime.advice.result import Advice, Candidate
 from offbeat.runtime.advice.script_study import DDP, Choice, describe_memory, list_methods
@@ -92,7 +93,7 @@ def _list_all_reduces(fleet: Fleet) -> dict[str, Choice]:
     choices = {}
     for is_quantised in (False, True):
         methods = list_methods(
-            is_unchanged=False,
+            kind=ScriptKind.PORTED,
             is_quantised=is_quantised,
             is_uneven=is_uneven,
             balances=is_uneven,

@@ -15,6 +15,7 @@ from typing import NamedTuple
 from offbeat.algorithms.base import ALGORITHMS, is_torch_ddp
 from offbeat.core.errors import ConfigError, suggest_name
 from offbeat.core.registry import FILE_REFERENCE
+from offbeat.core.script_kinds import ScriptKind
 from offbeat.runtime.advice.cluster import DEVICES, find_equal_speeds, has_unequal_workers
 from offbeat.runtime.advice.script_arguments import (
     parse_candidates,
@@ -34,7 +35,7 @@ from offbeat.runtime.run.printed_metrics import check_metrics, name_metric
 from offbeat.runtime.studies import race, script_metrics
 from offbeat.runtime.studies.lines import Line, Table, get_curve
 from offbeat.runtime.studies.plan import format_gigabytes
-from offbeat.runtime.studies.script_command import METRIC, PLACEHOLDER, is_unchanged_cell
+from offbeat.runtime.studies.script_command import METRIC, PLACEHOLDER, find_script_kind
 from offbeat.runtime.studies.study_table import Grid
 from offbeat.topologies import TOPOLOGIES
 from offbeat.workers.fleet.fleet import TRACE_PREFIX, Fleet
@@ -188,7 +189,7 @@ def choose_metric(line: Line, given: str | None) -> str:
     Raises:
         ConfigError: The run has failed or diverged, or has no evaluation that can compare them.
     """
-    option = "--ddp" if is_unchanged_cell(line["settings"]) else "--script"
+    option = find_script_kind(line["settings"]).option
     if "error" in line:
         raise ConfigError(f"{option}: its first run, with ddp, has failed: {line['error']}")
     if given is None and (texts := line["settings"].get(METRIC)):
@@ -231,13 +232,14 @@ def choose_methods(
     summary = json.loads((ddp_folder / "summary.json").read_bytes())
     if summary.get("needs_ddp"):
         return DDP
-    workers, is_unchanged = summary["workers"], "resize_obstacle" in summary
+    workers = summary["workers"]
+    kind = ScriptKind.UNCHANGED if "resize_obstacle" in summary else ScriptKind.PORTED
     has_slow_links = _gains_by_int4(fleet, summary, is_encrypted=False)
     is_quantised = _gains_by_int4(fleet, summary, is_encrypted=True)  # as launch sends
     accumulates = sum(worker["batches"] for worker in workers) >= 1.5 * summary["gradients"]
-    can_divide = not summary["resize_obstacle"] if is_unchanged else accumulates
+    can_divide = not summary["resize_obstacle"] if kind.draws_own_batches else accumulates
     choices = list_methods(
-        is_unchanged=is_unchanged,
+        kind=kind,
         is_quantised=is_quantised,
         is_uneven=has_unequal_workers(fleet),
         balances=can_divide and has_unequal_workers(fleet),
@@ -250,7 +252,7 @@ def choose_methods(
 
 def list_methods(
     *,
-    is_unchanged: bool,
+    kind: ScriptKind,
     is_quantised: bool,
     is_uneven: bool,
     balances: bool,
@@ -259,7 +261,7 @@ def list_methods(
     further: Sequence[str],
 ) -> dict[str, Choice]:
     """Return DDP, offbeat's methods with these settings, and the ``further`` ones, by label."""
-    resizes = balances and is_unchanged  # there, a straggler takes as many batches as the others
+    resizes = balances and kind.draws_own_batches  # a straggler takes as many as the others
 
     def add_options(name: str, *further: str) -> str:
         options = [*(["compressor=int4"] if is_quantised else []), *further]
@@ -278,17 +280,17 @@ def list_methods(
     }
     if is_quantised:  # int4 stays, since two bits lose more with Muon and with skewed classes
         choices["2-bit all-reduce"] = Choice("allreduce(compressor=rotated2)", balances)
-    if is_quantised and is_uneven and not is_unchanged:
+    if is_quantised and is_uneven and not kind.draws_own_batches:
         choices["2-bit async all-reduce"] = Choice("async-allreduce(compressor=rotated2)", balances)
-    if is_unchanged and not is_uneven:  # it would take the all-reduce's steps
+    if kind.draws_own_batches and not is_uneven:  # it would take the all-reduce's steps
         del choices["async all-reduce"]
-    if has_own_data and balances and not is_unchanged:  # the default corrects, but cannot balance
+    if has_own_data and balances and not resizes:  # the default corrects, but cannot balance
         corrected = add_options("delayed-nesterov-auto", "correct_drift=true")
         choices["corrected Nesterov"] = Choice(corrected, balances)
     for text in further:
         method = make_part(ALGORITHMS, text)
         can_balance = can_divide_steps(method) or has_gradient_jobs(method)
-        can_balance = not is_torch_ddp(text) if is_unchanged else can_balance
+        can_balance = not is_torch_ddp(text) if kind.draws_own_batches else can_balance
         label = FILE_REFERENCE.sub(r"\2", text)
         label = text if label in choices else label
         choices[f"{label} as given" if label in choices else label] = Choice(

@@ -6,6 +6,7 @@ from statistics import fmean, median, median_low, pstdev
 from typing import Any, NamedTuple
 
 from offbeat.core.errors import ConfigError
+from offbeat.core.script_kinds import ScriptKind
 from offbeat.runtime.calibration.output import round_figure
 from offbeat.runtime.calibration.rates import NCCL
 from offbeat.runtime.distributed.batch_timer import ShareTime
@@ -47,7 +48,7 @@ class MachineTimes(NamedTuple):
 
 
 def summarize_machine(
-    name: str, entries: Sequence[TimingEntry], is_unchanged: bool = False
+    name: str, entries: Sequence[TimingEntry], kind: ScriptKind = ScriptKind.PORTED
 ) -> MachineTimes:
     """Return the times of the last model that a machine has trained.
 
@@ -66,12 +67,12 @@ def summarize_machine(
         elif isinstance(entry, ScriptEnded):
             reason = reason or entry.reason
     if len(shares) < MIN_SHARES:
-        raise ConfigError(_describe_early_end(name, len(shares), reason, is_unchanged))
+        raise ConfigError(_describe_early_end(name, len(shares), reason, kind))
     timed = _drop_warm_up(shares)
     # Long gaps are evaluations and checkpoints. Those of an unchanged script also have its loader,
     # whose time varies.
     gaps_s = [share.gap_s for share in timed]
-    gap_s = median_low(gaps_s) if is_unchanged else min(gaps_s)
+    gap_s = median_low(gaps_s) if kind.draws_own_batches else min(gaps_s)
     times_s = [(share.seconds + gap_s) / share.batches for share in timed]
     batches = sum(share.batches for share in timed)
     batch_s = sum(share.seconds + gap_s for share in timed) / batches
@@ -86,13 +87,15 @@ def summarize_machine(
             "Give it arguments for a longer run."
         )
     if fmean(times_s) > UNEVEN_FACTOR * median(times_s):
-        fix = "" if is_unchanged else " If they evaluate, do so inside optimizer.averaged()."
+        fix = (
+            " If they evaluate, do so inside optimizer.averaged()." if kind.wraps_optimizer else ""
+        )
         notes.append(
             f"{name}: a few slow steps have raised its time from a median of "
             f"{1000 * median(times_s):.3g} ms.{fix}"
         )
     with_pauses_s = sum(share.seconds + share.gap_s for share in timed) / batches
-    if is_unchanged and with_pauses_s > UNEVEN_FACTOR * batch_s:
+    if kind.draws_own_batches and with_pauses_s > UNEVEN_FACTOR * batch_s:
         notes.append(
             f"{name}: long pauses between steps were taken for evaluations, and left out. If they "
             f"are waits for the loader, a batch takes {1000 * with_pauses_s:,.1f} ms."
@@ -102,21 +105,21 @@ def summarize_machine(
     return MachineTimes(models[-1], batch_s, sigma, batches, notes)
 
 
-def _describe_early_end(name: str, steps: int, reason: str, is_unchanged: bool) -> str:
-    option = "--ddp" if is_unchanged else "--script"
+def _describe_early_end(name: str, steps: int, reason: str, kind: ScriptKind) -> str:
+    option = kind.option
     if reason:
         return f"{option}: it could not be timed on {name}, because {reason}"
     if steps:
-        untimed = int(is_unchanged)  # its last step, which no forward pass ends
+        untimed = int(kind.draws_own_batches)  # its last step, which no forward pass ends
         return (
             f"{option}: on {name} it has ended after {steps + untimed} of the "
             f"{MIN_SHARES + untimed} steps that a measurement needs. "
             "Give it arguments for a longer run, after --."
         )
     place = (
-        "of a DistributedDataParallel model"
-        if is_unchanged
-        else "in the batches() or epoch() of an offbeat.DistributedOptimizer"
+        "in the batches() or epoch() of an offbeat.DistributedOptimizer"
+        if kind.wraps_optimizer
+        else "of a DistributedDataParallel model"
     )
     return (
         f"{option}: on {name} it has ended without a step {place}. Give it arguments with which "

@@ -42,8 +42,8 @@ def advise_hosts(request: HostsRequest, context: typer.Context) -> None:
         if value is not None and not 0 < value < math.inf:
             raise ConfigError(f"{option} must be a positive number with --hosts, not {value:g}.")
     for text in further:
-        check_method_options({"algorithm": text, "is_unchanged": request.is_unchanged})
-    race = HostRace(request.is_unchanged, minutes or MINUTES, further)
+        check_method_options({"algorithm": text, "kind": request.kind})
+    race = HostRace(request.kind, minutes or MINUTES, further)
     # The project's copy has the files that the options name, as in "rule.py:MyRule".
     with_files = replace(request, forwarded={"algorithm": ", ".join(further)})
     try:

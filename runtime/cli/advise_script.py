@@ -14,7 +14,7 @@ from offbeat.runtime.report import studied
 from offbeat.runtime.report.collection import collect_runs
 from offbeat.runtime.report.race_verdict import write_launch_line, write_script_lines
 from offbeat.runtime.report.verdict import Verdict
-from offbeat.runtime.studies.script_command import is_unchanged_cell
+from offbeat.runtime.studies.script_command import find_script_kind
 
 
 def advise_script(
@@ -47,7 +47,7 @@ def _print_line_for_target(folder: Path, choices: Mapping[str, Choice]) -> None:
         print_plain("No evaluation has improved, so there is no verdict. Train for longer.")
     elif ranking := Verdict(collection).ranking:
         run = ranking[0].runs[0]
-        if is_unchanged_cell(run.line["settings"]):
+        if not find_script_kind(run.line["settings"]).wraps_optimizer:
             cell = collection.studies[0].planned[run.line["cell"]]
             print_plain(f"\nFor {ranking[0].name}, run:\n{write_launch_line(cell.table)}\n")
             return

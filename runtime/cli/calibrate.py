@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from offbeat.core.errors import ConfigError
+from offbeat.core.script_kinds import ScriptKind
 from offbeat.runtime.api.ranks import is_follower
 from offbeat.runtime.api.shown import ProgressBar, build_table
 from offbeat.runtime.calibration.calibrate import (
@@ -162,7 +163,7 @@ def make_timing_request(
         processes=1,
         grace_s=None,
         forwarded={},
-        is_unchanged=ddp is not None,
+        kind=ScriptKind.PORTED if ddp is None else ScriptKind.UNCHANGED,
         include=include or (),
         exclude=exclude or (),
         variables=parse_variables(env or ()),
@@ -199,10 +200,10 @@ def _calibrate_script(request: HostsRequest, seconds: float, out: Path, overwrit
     print_plain(f"parameters: {fleet['parameters']:,}")
     for note in notes:
         console.print(note, style="yellow", markup=False, highlight=False)
-    option = "--ddp" if request.is_unchanged else "--script"
+    option = request.kind.option
     command = ["offbeat", "advise", option, module or _name_path(script), _name_path(out)]
     print_plain(f"fleet: {out}")
-    if request.is_unchanged:  # the timed steps are too few to show what the script prints later
+    if not request.kind.wraps_optimizer:  # the timed steps are too few to show what it prints
         command += ["--metric", "val loss"]
         print_plain(
             'To find the best method for it, run this. Replace "val loss" with the text that '

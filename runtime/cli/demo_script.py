@@ -13,6 +13,7 @@ import typer
 from offbeat.core import system
 from offbeat.core.atomic_files import write_atomically
 from offbeat.core.errors import ConfigError, OffbeatError, StorageError
+from offbeat.core.script_kinds import ScriptKind
 from offbeat.runtime.advice.script_study import Choice, choose_methods
 from offbeat.runtime.api.shown import build_table
 from offbeat.runtime.cli.new import DDP_SCRIPT, SCRIPT
@@ -129,7 +130,7 @@ def _start_cluster(plan: FleetPlan) -> Iterator[str]:
 
 
 def _train_unchanged(label: str, choice: Choice, base: FleetPlan, fork_server: str) -> None:
-    options = {"is_unchanged": True, "metric": ["val loss"], "algorithm": choice.algorithm}
+    options = {"kind": ScriptKind.UNCHANGED, "metric": ["val loss"], "algorithm": choice.algorithm}
     words = ["--ddp", str(base.script), "--algorithm", choice.algorithm]
     if choice.is_balanced:
         options["balance"] = "batch-size"

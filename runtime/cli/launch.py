@@ -8,6 +8,7 @@ from typing import Annotated, Any
 import typer
 
 from offbeat.core.errors import ConfigError
+from offbeat.core.script_kinds import ScriptKind
 from offbeat.core.toml_files import load_toml
 from offbeat.runtime.cli.options import Keys
 from offbeat.runtime.cli.runs import choose_run_folder
@@ -244,8 +245,7 @@ def launch(
         "metric": metric or None,
     }
     given = {key: value for key, value in options.items() if value is not None}
-    if ddp is not None:
-        given["is_unchanged"] = True
+    given["kind"] = kind = ScriptKind.PORTED if ddp is None else ScriptKind.UNCHANGED
     check_method_options(given)
     release_torch_threads()
     # Without an address, the parser takes the script's first argument for one.
@@ -280,7 +280,7 @@ def launch(
             include=include or (),
             exclude=exclude or (),
             variables=parse_variables(env or ()),
-            is_unchanged=ddp is not None,
+            kind=kind,
         )
         raise typer.Exit(list_project(request) if dry_run else run_on_hosts(request))
     copying = {"env": env, "dry-run": dry_run}

@@ -23,6 +23,6 @@ def find_backend() -> "type[StoreBackend | PeerBackend]":
 def choose_method(script: MethodArguments, nodes: int, has_optimizer: bool) -> ChosenMethod:
     """Return the script's arguments unless its launcher replaces some, and the changes."""
     launch = read_launch_settings()
-    if launch is None or (launch.is_unchanged and not launch.is_ported_ddp):
+    if launch is None or not (launch.kind.wraps_optimizer or launch.is_ported_ddp):
         return ChosenMethod(script, notes=[], dropped=[])
     return apply_launch_options(launch, script, nodes, has_optimizer)

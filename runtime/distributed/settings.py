@@ -80,7 +80,7 @@ class Options(NamedTuple):
     fragments: int = 1
     balance: str | None = None
     max_grad_norm: float | None = None
-    is_unchanged: bool = False  # as in ``Setup``; the wrapper has no such arguments
+    draws_own_batches: bool = False  # as in ``Setup``; the wrapper has no such arguments
     resizes_batches: bool = False
 
 
@@ -112,8 +112,8 @@ class Setup(NamedTuple):
         hook: The communication hook of PyTorch that "ddp" emulates, if any.
         max_grad_norm: The norm to which gradients are clipped, from the argument or the method.
         dropped_settings: The script's settings that ``offbeat launch`` has replaced or removed.
-        is_unchanged: Whether the script was written for DistributedDataParallel. It then draws its
-            own batches, and every rank takes every step.
+        draws_own_batches: Whether every rank takes every step on batches of its own, as a script
+            for DistributedDataParallel does.
         resizes_batches: Whether the slow ranks of such a script get smaller batches.
     """
 
@@ -132,7 +132,7 @@ class Setup(NamedTuple):
     hook: DDPHook | None = None
     max_grad_norm: float | None = None
     dropped_settings: Sequence[str] = ()
-    is_unchanged: bool = False
+    draws_own_batches: bool = False
     resizes_batches: bool = False
 
     @property
@@ -223,7 +223,7 @@ class Setup(NamedTuple):
 
         An unchanged script may clamp or mask them, which each rank does between other rounds.
         """
-        return not (self.is_unchanged and self.has_late_gradients)
+        return not (self.draws_own_batches and self.has_late_gradients)
 
     @property
     def meetings_keep_weights(self) -> bool:
@@ -358,7 +358,7 @@ def make_setup(
         is_ddp=(is_torch_ddp(algorithm) or bool(hook)) and method.exact and not options.balance,
         hook=hook,
         max_grad_norm=find_max_grad_norm(method, options),
-        is_unchanged=options.is_unchanged,
+        draws_own_batches=options.draws_own_batches,
         resizes_batches=options.resizes_batches,
     )
     _check_outer_options(setup, options)

@@ -5,6 +5,7 @@ from typing import Any
 
 from offbeat.core import system
 from offbeat.core.errors import ConfigError
+from offbeat.core.script_kinds import ScriptKind
 from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings
 from offbeat.runtime.network.hosts import Hosts
 from offbeat.runtime.network.peer_limits import check_peer_count
@@ -28,7 +29,7 @@ def make_launch_settings(hosts: Hosts, name: str, processes: int, **given: Any) 
         "bind": keys.choose_bind(node.endpoint) if is_open else node.endpoint,
         "min_replicas": len(nodes) // 2 + 1,
     }
-    if given.get("is_unchanged"):  # it needs all ranks, and has only its own checkpoints
+    if given.get("kind") is ScriptKind.UNCHANGED:
         computers = [host.address for host in hosts.hosts for _ in range(host.slots)]
         given |= {"computers": computers, "min_replicas": len(nodes), "save_every_s": 0.0}
         given["max_batch"] = next(

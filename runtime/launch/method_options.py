@@ -6,6 +6,7 @@ from pathlib import Path
 from offbeat.algorithms.base import ALGORITHMS
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import FILE_REFERENCE, parse_call
+from offbeat.core.script_kinds import ScriptKind
 from offbeat.runtime.distributed.peers.launch_settings import (
     DEFAULT_METHOD,
     NO_BALANCE,
@@ -39,7 +40,7 @@ def check_method_options(options: Mapping[str, object]) -> None:
         ALGORITHMS.parse(algorithm)
     if topology and ".py:" not in topology:
         TOPOLOGIES[parse_call(topology, "topology")[0]]  # its options depend on the machines
-    if options.get("is_unchanged"):
+    if options.get("kind") is ScriptKind.UNCHANGED:
         check_method(algorithm or DEFAULT_METHOD, balance not in ("", NO_BALANCE))
         parse_balance(balance)
     elif balance.startswith(BATCH_SIZE):

@@ -68,7 +68,7 @@ def main() -> None:
         address = os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])
         _stores.append(TCPStore(*address, is_master=True, master_listen_fd=listener))
     unchanged = None
-    if launch.is_unchanged:
+    if launch.kind.has_global_ranks:
         from offbeat.runtime.launch.unchanged import UnchangedProcess
 
         unchanged = UnchangedProcess(launch)

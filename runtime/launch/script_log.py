@@ -165,8 +165,8 @@ def watch_files(own_folders: list[str]) -> None:
         return
     view = ProjectView(Path(log_path).parent)
     launch = read_launch_settings()
-    is_unchanged = launch is not None and launch.is_unchanged
-    if is_unchanged:  # it has a temporary folder of its own
+    is_strict = launch is not None and not launch.kind.wraps_optimizer
+    if is_strict:  # it has a temporary folder of its own
         own_folders = [*own_folders, tempfile.gettempdir()]
     watcher = FileWatcher(log_path, [*own_folders, os.path.dirname(log_path)])
     journal.on_weights = watcher.on_weights
@@ -175,7 +175,7 @@ def watch_files(own_folders: list[str]) -> None:
         return
     from offbeat.runtime.launch.view_guard import ViewGuard
 
-    guard = ViewGuard(view, own_folders, is_strict=is_unchanged)
+    guard = ViewGuard(view, own_folders, is_strict=is_strict)
     guard.install()
 
     def guard_and_log(event: str, arguments: tuple[Any, ...]) -> None:

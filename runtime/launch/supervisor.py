@@ -65,7 +65,7 @@ def choose_max_restarts(given: int | None, launch: LaunchSettings) -> int:
     """Return ``--max-restarts``. For an unchanged script it is 0 by default, as under torchrun."""
     if given is not None:
         return given
-    return 0 if launch.is_unchanged else MAX_RESTARTS
+    return MAX_RESTARTS if launch.kind.keeps_state else 0
 
 
 class Supervisor:
@@ -112,7 +112,7 @@ class Supervisor:
             return self._run_until_done(scratch)
 
     def _run_until_done(self, scratch: Path) -> int:
-        if self._launch.is_unchanged:
+        if not self._launch.kind.keeps_state:
             return self._run_like_torchrun(scratch)
         restarts = failures = batches = 0
         is_new_main = False
@@ -236,7 +236,7 @@ class Supervisor:
     def _start_children(self, restarts: int) -> None:
         interface = find_interface(LOOPBACK)
         network = {"GLOO_SOCKET_IFNAME": interface, "NCCL_SOCKET_IFNAME": interface}
-        if self._launch.is_unchanged:
+        if self._launch.kind.has_global_ranks:
             network = {} if self._launch.uses_own_backend else network
             network["TORCHELASTIC_RUN_ID"] = self._launch.run or "none"  # by which Lightning knows
             network["TORCHELASTIC_MAX_RESTARTS"] = str(self._max_restarts)

@@ -46,7 +46,7 @@ class TimingSupervisor(Supervisor):
             return INTERRUPTED
         if code in (0, ENDED_CODE):
             return 0
-        return max(code, 1) if self._launch.is_unchanged else 1  # so that keep.sh does not restart
+        return 1 if self._launch.kind.keeps_state else max(code, 1)  # keep.sh must not restart it
 
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
         self._is_stopping = True
@@ -67,7 +67,7 @@ def time_script(
     """
     names_by_host = [[node.name for node in host.nodes()] for host in hosts.hosts]
     on_host = next(names for names in names_by_host if launch.name in names)
-    is_alone = not (launch.is_unchanged or race_steps)
+    is_alone = not (launch.kind.has_global_ranks or race_steps)
     neighbours = [name for name in on_host if name != launch.name and is_alone]
     place = launch.first_rank, launch.world_size
     timed = replace(
@@ -88,7 +88,7 @@ def time_script(
             index=0,
             min_replicas=1,
         )
-    owner = on_host[0] if launch.is_unchanged else launch.name  # as of the project's copy
+    owner = on_host[0] if launch.kind.has_global_ranks else launch.name  # as of the project's copy
     out = Path(launch.folder).resolve().with_name(f"out-{owner}")
     out.mkdir(exist_ok=True)
     words = [word.replace("{seed}", "0").replace("{out}", str(out)) for word in words]

@@ -5,6 +5,7 @@ import re
 from collections.abc import Sequence
 from statistics import fmean
 
+from offbeat.core.script_kinds import ScriptKind
 from offbeat.runtime.report.race_verdict import (
     RaceVerdict,
     end_sentence,
@@ -30,10 +31,10 @@ def list_race_caveats(verdict: RaceVerdict) -> list[str]:
         *_suggest_options(race, is_tuned=verdict.study.tune is not None),
         *_describe_length_limits(race),
         *_describe_failures(race),
-        *(_describe_port_gains(race) if verdict.is_unchanged else []),
+        *([] if verdict.kind.wraps_optimizer else _describe_port_gains(race)),
         *_question_metric(race),
         *_describe_seeds(race),
-        *_describe_costs(race, verdict.is_unchanged),
+        *_describe_costs(race, verdict.kind),
     ]
 
 
@@ -148,7 +149,7 @@ def _describe_seeds(race: Race) -> list[str]:
     ]
 
 
-def _describe_costs(race: Race, is_unchanged: bool) -> list[str]:
+def _describe_costs(race: Race, kind: ScriptKind) -> list[str]:
     caveats = []
     fleet = get_recorded(race.ddp).get("fleet", {})
     text = str(fleet.get("spec", ""))
@@ -158,8 +159,7 @@ def _describe_costs(race: Race, is_unchanged: bool) -> list[str]:
         if found[1] != "cpu":
             caveat += " The default rates of a GPU are assumed, and not measured."
         if "rates={}" in text:
-            option = "--ddp" if is_unchanged else "--script"
-            caveat += f" offbeat calibrate {option} measures your cluster."
+            caveat += f" offbeat calibrate {kind.option} measures your cluster."
         caveats.append(caveat)
     timing = (
         "ddp and its hooks are timed as under torchrun, and the others as under offbeat launch."

@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from offbeat.algorithms.base import ALGORITHMS
 from offbeat.algorithms.gossip.ddp_hooks import find_hook
+from offbeat.core.script_kinds import ScriptKind
 from offbeat.runtime.experiment.fitting import DEFAULT_TOPOLOGY, get_own_topology
 from offbeat.runtime.run.loop_folder import TRAINING_LOOP
 from offbeat.runtime.studies.lines import Line, Table
@@ -146,9 +147,9 @@ class RaceVerdict:
         return self.race.is_finished and self.race.has_result and bool(self.race.rivals)
 
     @property
-    def is_unchanged(self) -> bool:
-        """Whether the script is run with ``--ddp``."""
-        return self.study.script is not None and self.study.script.is_unchanged
+    def kind(self) -> ScriptKind:
+        """How the script was written."""
+        return ScriptKind.PORTED if self.study.script is None else self.study.script.kind
 
     def describe_fleet(self) -> str:
         """Return the fleet on which ``ddp`` has run; "" if it has not yet."""
@@ -183,7 +184,7 @@ class RaceVerdict:
         return "\n".join(filter(None, lines))
 
     def _describe_how(self, advised: Entrant) -> list[str]:
-        return (self._describe_launch if self.is_unchanged else self._describe_use)(advised)
+        return (self._describe_use if self.kind.wraps_optimizer else self._describe_launch)(advised)
 
     def _describe_unfinished(self) -> list[str]:
         """Return that runs are missing, and which method leads among those that have run."""

@@ -35,7 +35,7 @@ from offbeat.runtime.studies.script_command import (
     OWN_FOLDER,
     SCRIPT,
     STOP,
-    is_unchanged_cell,
+    find_script_kind,
     list_launch_options,
     replace_script_paths,
 )
@@ -125,7 +125,7 @@ class Launch:
             variables["PWD"] = str(directory)
             if "PYTHONPATH" in os.environ:
                 variables["PYTHONPATH"] = view.redirect(os.environ["PYTHONPATH"])
-        if is_unchanged_cell(table):
+        if not find_script_kind(table).wraps_optimizer:
             variables["TMPDIR"] = system.make_socket_folder()
             resources.callback(shutil.rmtree, variables["TMPDIR"], ignore_errors=True)
             kernels = Path(tempfile.gettempdir(), f"torchinductor_{getpass.getuser()}")
@@ -135,7 +135,7 @@ class Launch:
         if needs_emulation(parse_fleet(table["fleet"])):
             command += ["--seed", str(table["seed"])]
         command += ["--out", str(folder)]
-        command += [] if is_unchanged_cell(table) else ["--save-every-s", "0"]
+        command += ["--save-every-s", "0"] if find_script_kind(table).keeps_state else []
         arguments = [word.replace(OWN_FOLDER, str(folder / FILES)) for word in table["arguments"]]
         with (folder / OUTPUT).open("wb") as output:
             return subprocess.Popen(

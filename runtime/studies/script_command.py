@@ -21,8 +21,8 @@ from typing import Any
 from offbeat.algorithms.base import is_torch_ddp
 from offbeat.core.errors import ConfigError, suggest_name
 from offbeat.core.registry import Reads, Spec
+from offbeat.core.script_kinds import ScriptKind
 from offbeat.runtime.experiment import files
-from offbeat.runtime.experiment.unchanged import BATCH_SIZE
 from offbeat.runtime.launch.method_options import METHOD_OPTIONS, check_method_options
 from offbeat.runtime.launch.modules import find_ddp_script
 from offbeat.runtime.run.printed_metrics import check_metrics
@@ -48,16 +48,16 @@ def is_script_table(table: object) -> bool:
     return isinstance(table, Mapping) and (SCRIPT in table or DDP in table)
 
 
-def is_unchanged_cell(table: Table) -> bool:
-    """Return whether a cell runs its script with ``--ddp``."""
-    return METRIC in table
+def find_script_kind(table: Table) -> ScriptKind:
+    """Return how a cell's script was written."""
+    return ScriptKind.UNCHANGED if METRIC in table else ScriptKind.PORTED
 
 
 def _is_module(table: Table) -> bool:
     """Return whether a cell's script is a module's name, without looking at the disk."""
     text: str = table[SCRIPT]
     is_name = all(map(str.isidentifier, text.split("."))) and not text.endswith(".py")
-    return is_unchanged_cell(table) and is_name
+    return find_script_kind(table) is ScriptKind.UNCHANGED and is_name
 
 
 def find_script_file(table: Table) -> Path:
@@ -68,9 +68,10 @@ def find_script_file(table: Table) -> Path:
 
 def list_launch_options(table: Table) -> list[str]:
     """Return the options of ``offbeat launch`` for a cell's script, method and metrics."""
-    words = [f"--{DDP if is_unchanged_cell(table) else SCRIPT}", table[SCRIPT]]
+    kind = find_script_kind(table)
+    words = [kind.option, table[SCRIPT]]
     for key, text in table.get(LAUNCH, {}).items():
-        if not (is_unchanged_cell(table) and text in ("", "none")):  # those are its defaults
+        if kind.wraps_optimizer or text not in ("", "none"):  # the script may have its own
             words += [f"--{key.replace('_', '-')}", text]
     return words + [word for text in table.get(METRIC, ()) for word in ("--metric", text)]
 
@@ -79,7 +80,7 @@ class ScriptCommand:
     """The section ``[experiment]`` of such a study.
 
     Attributes:
-        is_unchanged: Whether the command is given as ``ddp``.
+        kind: How the script was written.
         placeholders: The names that the command and the fleet have in braces.
         stop_s: The seconds after which each run is stopped, if there are any.
 
@@ -88,16 +89,16 @@ class ScriptCommand:
     """
 
     def __init__(self, experiment: Mapping[str, Any]) -> None:
-        self.is_unchanged = DDP in experiment
-        if self.is_unchanged and SCRIPT in experiment:
+        self.kind = ScriptKind.UNCHANGED if DDP in experiment else ScriptKind.PORTED
+        if DDP in experiment and SCRIPT in experiment:
             raise ConfigError(
                 "experiment: ddp is for an unchanged script, and script for a ported one. Keep one."
             )
-        if METRIC in experiment and not self.is_unchanged:
+        if METRIC in experiment and self.kind.wraps_optimizer:
             raise ConfigError(
                 "experiment: metric is for ddp. A ported script records its own, so remove it."
             )
-        own_keys = (DDP, METRIC) if self.is_unchanged else (SCRIPT,)
+        own_keys = (SCRIPT,) if self.kind.wraps_optimizer else (DDP, METRIC)
         known = (*own_keys, FLEET, STOP, *METHOD_OPTIONS)
         if unknown := [key for key in experiment if key not in known]:
             raise ConfigError(
@@ -170,7 +171,7 @@ class ScriptCommand:
             del given["local_steps"]
         if method := {key: given[key] for key in METHOD_OPTIONS if key in given}:
             table[LAUNCH] = {key: self._format_option(key, method) for key in method}
-        if self.is_unchanged:
+        if not self.kind.wraps_optimizer:
             table[METRIC] = self._metrics
         if self.stop_s is not None:
             table[STOP] = {"seconds": self.stop_s}
@@ -178,11 +179,11 @@ class ScriptCommand:
 
     def _format_option(self, key: str, method: Mapping[str, Any]) -> str:
         value = method[key]
-        if key == "balance" and self.is_unchanged and is_torch_ddp(method.get("algorithm")):
+        is_torchs = not self.kind.wraps_optimizer and is_torch_ddp(method.get("algorithm"))
+        if key == "balance" and is_torchs:
             return "none"  # so that it can be the baseline of methods that all balance
         if key == "balance" and (value == "" or isinstance(value, bool)):
-            rule = BATCH_SIZE if self.is_unchanged else "micro-batches"
-            return rule if value else "none"  # a table calls "" no balance
+            return self.kind.balance if value else "none"  # a table calls "" no balance
         return _format_value(key, value)
 
 
@@ -321,7 +322,7 @@ def replace_script_paths(table: Table, digest: Digester, known: Collection[str] 
         return str(files.rewrite_paths({key: text}, digest)[key])
 
     further = {STOP: table[STOP]} if STOP in table else {}
-    if is_unchanged_cell(table):
+    if METRIC in table:
         further[METRIC] = table[METRIC]
     if LAUNCH in table:
         further[LAUNCH] = {key: replace_option(key, text) for key, text in table[LAUNCH].items()}
@@ -338,8 +339,8 @@ def check_cell(table: Table) -> None:
     """Raise ConfigError if ``offbeat launch`` would refuse a cell's script, fleet or method."""
     from offbeat.runtime.emulation.fleets import parse_fleet
 
-    is_unchanged = is_unchanged_cell(table)
+    kind = find_script_kind(table)
     if not find_script_file(table).is_file():
-        raise ConfigError(f"{DDP if is_unchanged else SCRIPT}: there is no file {table[SCRIPT]}")
+        raise ConfigError(f"{kind}: there is no file {table[SCRIPT]}")
     parse_fleet(table[FLEET])
-    check_method_options({**table.get(LAUNCH, {}), "is_unchanged": is_unchanged})
+    check_method_options({**table.get(LAUNCH, {}), "kind": kind})

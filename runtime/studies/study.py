@@ -202,7 +202,7 @@ class Study:
         """
         if self.script is None:
             return False
-        return self.script.is_unchanged or self.race_options is not None
+        return not self.script.kind.wraps_optimizer or self.race_options is not None
 
     @property
     def _first_length(self) -> Setting:
@@ -597,7 +597,8 @@ class Study:
             self._race_cells[run.key] = run
             return done.get(run.key)
 
-        tie = race.UNCHANGED_TIE if self.script is not None and self.script.is_unchanged else 1.0
+        is_ported = self.script is None or self.script.kind.wraps_optimizer
+        tie = 1.0 if is_ported else race.UNCHANGED_TIE
         self.race = race.Race(self.race_options, methods, self.seeds, read_line, is_tuned, tie)
         return [(entrant.axes, entrant.seeds) for entrant in self.race.entrants]
 

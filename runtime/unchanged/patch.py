@@ -80,7 +80,7 @@ def patch_ddp(
             cannot take over raises it by its first step.
     """
     launch = read_launch_settings()
-    if launch is not None and not launch.is_unchanged:
+    if launch is not None and launch.kind.wraps_optimizer:
         raise ConfigError("patch_ddp(): start this script with --ddp in place of --script.")
     take_over(launch, method, topology, local_steps, balance, seed)
     if launch is None:
@@ -120,7 +120,7 @@ def take_over(
     built = make_part(ALGORITHMS, method)
     if topology is None and needs_topology(built) and not get_own_topology(built):
         topology = DEFAULT_TOPOLOGY
-    options = Options(local_steps, seed, is_unchanged=True, resizes_batches=growth is not None)
+    options = Options(local_steps, seed, draws_own_batches=True, resizes_batches=growth is not None)
     choice = Choice(MethodArguments(method, topology, options), growth)
     if _scripts and _scripts[0].takeover.has_wrappers:
         if _scripts[0].takeover.choice == choice:  # as in a function that runs once for each fold

@@ -106,7 +106,7 @@ def test_the_slots_of_an_unchanged_script_share_their_gpus_and_files(parse_reque
     facts = {name: HostFacts(login, 16, 2, name, name, "here") for name, login in logins.items()}
     (hosts,) = propose_host_files(listed, facts, request.processes)
     folders = {}
-    for node, share in share_hosts(hosts, facts, 1, request.is_unchanged)[0].items():
+    for node, share in share_hosts(hosts, facts, 1, request.kind)[0].items():
         words = shlex.split(request.build_node_command(node, share, Path.cwd(), "project"))
         given = deploying.parses(words[words.index("launch") :])
         assert (given["ddp"], given["device"]) == ("train.py", "cpu")

@@ -53,7 +53,7 @@ while [ -z "$stopping" ]; do
     end_if_disk_is_full
     case $status in
         0 | 2 | 3 | 4 | 7 | 126 | 127 | 130) exit "$status" ;;
-{% if plan.is_unchanged %}
+{% if not plan.kind.keeps_state %}
         *) exit "$status" ;;  # with --ddp, only all ranks can restart, and the launcher does that
 {% elif plan.launch_options %}
         1 | 6) exit "$status" ;;  # the launcher has used up its own restarts, or cannot save

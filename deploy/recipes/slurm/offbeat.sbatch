@@ -1,9 +1,9 @@
 #!/bin/bash
-{% set survives = plan.launch_options and not plan.is_unchanged %}
+{% set survives = plan.launch_options and plan.kind.keeps_state %}
 # {{ plan.name }}: {{ plan.about }}. All machines must share this folder. Submit from it: sbatch offbeat.sbatch
 #SBATCH --job-name={{ plan.name }}
 #SBATCH --time={{ time }}
-{% if plan.is_unchanged %}
+{% if not plan.kind.keeps_state %}
 #SBATCH --no-requeue
 {% else %}
 #SBATCH --requeue

@@ -19,7 +19,7 @@ read_state() {  # sets state to running, closed (after its training), dead, or t
         fi
     elif [ -e "$1.done" ]; then  # offbeat calibrate or advise has timed it
         state=closed
-{% if not plan.is_unchanged %}
+{% if plan.kind.keeps_state %}
     elif [ "run-$1/summary.json" -nt "$1.code" ]; then
         state=closed
 {% endif %}

@@ -194,8 +194,8 @@ class BatchLoop:
         deal = self.dealer.deal_step(StepRequest(loader, size, is_divided, is_equal))
         self.position.counts_calls = self.position.is_in_step = True
         # An unchanged script leaves a step only if it has not stepped, and takes it later.
-        is_complete = deal.is_lock_step and not self._setup.is_unchanged
-        pacer = None if self._setup.is_unchanged else self._connection.pacer
+        is_complete = deal.is_lock_step and not self._setup.draws_own_batches
+        pacer = None if self._setup.draws_own_batches else self._connection.pacer
         try:
             with closing(deal.shares):
                 for slots in deal.shares:
@@ -210,7 +210,7 @@ class BatchLoop:
                             pacer.end_share()
             is_complete = True
         finally:
-            self.position.is_in_step &= not (is_complete or self._setup.is_unchanged)
+            self.position.is_in_step &= not (is_complete or self._setup.draws_own_batches)
             if is_complete:
                 self.position.step += 1
                 self.publish(may_wait=True)

@@ -120,7 +120,7 @@ class PeerBackend:
     def open_team(self, meetings: Meetings, monitor: ScriptMonitor) -> PeerTeam:
         team = PeerTeam(self._context, self._session, self._meetings)
         meetings.after["status"] = lambda: team.publish(may_wait=False)
-        if len(self._launch.names) > 1 and not self._launch.is_unchanged:
+        if len(self._launch.names) > 1 and not self._launch.kind.has_global_ranks:
             default_group.start(team.pass_barrier)
         return team
 

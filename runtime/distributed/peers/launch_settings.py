@@ -6,6 +6,7 @@ from pathlib import Path
 import msgspec
 
 from offbeat.algorithms.base import is_torch_ddp
+from offbeat.core.script_kinds import ScriptKind
 from offbeat.runtime.distributed.variables import FIRST_RANK, RUN_NAME, RUN_SIZE
 
 VARIABLE = "OFFBEAT_LAUNCH"
@@ -64,8 +65,8 @@ class LaunchSettings(msgspec.Struct, frozen=True):
     topology: str = ""
     balance: str = ""
     local_steps: int = 0
-    # With --ddp, the script is a plain one for torchrun, whose process group spans all machines.
-    is_unchanged: bool = False
+    kind: ScriptKind = ScriptKind.PORTED
+    # The rest is for --ddp.
     metric: list[str] = []  # the texts after which its first rank prints an evaluation
     computers: list[str] = []  # the address of each machine's host
     max_batch: int = 0  # the largest batch of each of this machine's ranks, if it is not 0
@@ -110,7 +111,7 @@ class LaunchSettings(msgspec.Struct, frozen=True):
     @property
     def process_index(self) -> int:
         """The calling process's place among those of its machine."""
-        if self.is_unchanged:  # LOCAL_RANK then counts all machines on the computer
+        if self.kind.has_global_ranks:  # LOCAL_RANK then counts all machines on the computer
             return int(os.environ["RANK"]) - self.first_rank
         return int(os.environ["LOCAL_RANK"])
 
@@ -118,7 +119,7 @@ class LaunchSettings(msgspec.Struct, frozen=True):
         """Return torchrun's variables for this machine's process with that ``index``."""
         rank, size = index, self.processes[self.index]
         place = {"LOCAL_RANK": rank, "LOCAL_WORLD_SIZE": size, "GROUP_RANK": 0}
-        if self.is_unchanged:
+        if self.kind.has_global_ranks:
             rank, size, own = self.first_rank + index, self.world_size, self.computers[self.index]
             pairs = zip(self.computers, self.processes, strict=True)
             counts = [count * (computer == own) for computer, count in pairs]
@@ -144,7 +145,10 @@ class LaunchSettings(msgspec.Struct, frozen=True):
     def to_environment(self) -> dict[str, str]:
         """Return the variables that ``read_launch_settings`` and ``find_place`` read."""
         first_rank, world_size = self.script_place
-        place = {FIRST_RANK: str(0 if self.is_unchanged else first_rank), RUN_SIZE: str(world_size)}
+        place = {
+            FIRST_RANK: str(0 if self.kind.has_global_ranks else first_rank),
+            RUN_SIZE: str(world_size),
+        }
         return place | {RUN_NAME: self.run, VARIABLE: msgspec.json.encode(self).decode()}
 
 

@@ -233,7 +233,7 @@ class AsGradStepper(LateGradientStepper[ServerDetail]):
             )
             self._connection.board.fail_on_all_ranks(
                 f"{self._setup.name}: the weights were changed during a batch, when they are not "
-                f"the server's. {'Use allreduce.' if self._setup.is_unchanged else fix}"
+                f"the server's. {'Use allreduce.' if self._setup.draws_own_batches else fix}"
             )
 
     def divide_step(self, accumulate: int) -> list[int]:
@@ -309,7 +309,7 @@ class AsGradStepper(LateGradientStepper[ServerDetail]):
         del values, data, source, payload
         self._sample = self._sample_model()  # an edit before this batch is part of the model by now
         must_wait = is_in_batch or job == NO_JOB or self._loop_thread is None
-        if self._setup.is_unchanged:  # it may save or edit the model after any step
+        if self._setup.draws_own_batches:  # it may save or edit the model after any step
             rounds.wait_for_rounds(needed)
             if not is_in_batch:
                 rounds.wait_until(lambda: self.has_job or self._have_all_sent(report.run_step))

@@ -279,7 +279,7 @@ class RoundStepper(Stepper):
     @property
     def relays_skipped_steps(self) -> bool:
         """Whether the background thread may do so. An unchanged script takes such steps itself."""
-        return not self._setup.is_unchanged
+        return not self._setup.draws_own_batches
 
     def relay_exchange(self, kind: str) -> None:
         """Make up for a step that the script has skipped, on the background thread.

@@ -315,7 +315,7 @@ class DelayedNesterovStepper(Stepper, RoundMethod[ServerDetail]):
         self._steps += 1
         self._seconds += self._timer.end_step()
         self._detector.end_step()
-        is_dynamic = self._follows_clock and not self._setup.is_unchanged
+        is_dynamic = self._follows_clock and not self._setup.draws_own_batches
         if self._steps >= (self._job.steps if is_dynamic else self._setup.local_steps):
             self.flush()
         else:
@@ -345,7 +345,7 @@ class DelayedNesterovStepper(Stepper, RoundMethod[ServerDetail]):
             self._connection.board.fail_on_all_ranks(
                 f"{self._setup.name}: the weights were replaced between two local steps, which the "
                 "outer momentum would take for progress. "
-                + ("Use allreduce." if self._setup.is_unchanged else fix)
+                + ("Use allreduce." if self._setup.draws_own_batches else fix)
             )
         start, self._start = self._start, None
         steps, self._steps = self._steps, 0
@@ -424,7 +424,7 @@ class DelayedNesterovStepper(Stepper, RoundMethod[ServerDetail]):
         self._updates.grace_s = server.find_window_s()
         reports = self._reports | {result.replica: result.report for result in detail.results}
         self._reports = {node: reports[node] for node in detail.workers if node in reports}
-        if self._setup.is_unchanged and not server.has_given_window:
+        if self._setup.draws_own_batches and not server.has_given_window:
             steps_s = (report.seconds / report.steps for report in self._reports.values())
             self._updates.step_s = min(steps_s, default=math.inf)
         # After a meeting, a job that has not begun starts from the latest model.

@@ -61,7 +61,7 @@ class LateGradientStepper[DetailT](Stepper, RoundMethod[DetailT]):
         self._has_sent = False  # whether the current step has handed over a gradient
         self._writing = threading.RLock()  # held while the weights change, or ``_exact`` does
         self._applied_steps = 0
-        self._schedule = SharedSchedule(self.rounds.replicas) if setup.is_unchanged else None
+        self._schedule = SharedSchedule(self.rounds.replicas) if setup.draws_own_batches else None
 
     # -- Between batches -------------------------------------------------------------------------
 

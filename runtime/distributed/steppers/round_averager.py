@@ -71,7 +71,7 @@ class RoundAverager(RoundMethod[GradientDetail]):
         )
         self._divider = divider
         self._is_warmup = is_warmup
-        self._is_unchanged = context.setup.is_unchanged
+        self._shows_overflows = context.setup.draws_own_batches
         self._offloads = not may_share_device(parameters.device)  # with the round thread
         self._averagings = 0  # the means that the current batch has received
         self._batch = BatchState.COMPUTING
@@ -135,7 +135,7 @@ class RoundAverager(RoundMethod[GradientDetail]):
     @property
     def _has_scaler(self) -> bool:
         """Whether the script handles overflows. An unchanged one expects to see them, as in DDP."""
-        return self._is_unchanged or any(
+        return self._shows_overflows or any(
             isinstance(registered, torch.amp.GradScaler) and registered.is_enabled()
             for registered in self._position.objects.values()
         )

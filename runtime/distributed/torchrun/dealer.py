@@ -94,7 +94,7 @@ class TicketDealer:
         slots = [self.find_own_slot(first + place) for place in places]
         if isinstance(feed, SamplerFeed) and feed.dealer is not None:
             feed.dealer.expect(slots, period=size * len(self._connection.all_ranks))
-        announces_batches = self._setup.is_unchanged and self._setup.is_asynchronous
+        announces_batches = self._setup.draws_own_batches and self._setup.is_asynchronous
         is_after_warmup = self._stepper.current is self._stepper
         if announces_batches and is_after_warmup and self._clock_meeting != self._meetings.count:
             self._clock_meeting = self._meetings.count

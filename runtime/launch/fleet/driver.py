@@ -209,7 +209,7 @@ class FleetDriver:
 
         Each has LOCAL_RANK 0, so otherwise all would download a data set into one file at once.
         """
-        if self._plan.is_unchanged:  # it has torchrun's LOCAL_RANK, and its barriers need all
+        if self._plan.kind.has_global_ranks:  # its barriers need all
             return True
         address = self._sites[index].address
         first = min(one for one, site in self._sites.items() if site.address == address)
@@ -227,7 +227,7 @@ class FleetDriver:
         if self._emulator is not None:
             options["emulation"] = str(self._emulator.folder)
         variables = make_thread_variables(plan, cores)
-        if plan.is_unchanged:
+        if plan.kind.has_global_ranks:
             options["maps_devices"] = plan.is_local
             # LOCAL_RANK counts the host's machines, so each must see the GPUs of all.
             beside = [site for site in sites.values() if site.address == self._sites[index].address]
@@ -243,7 +243,7 @@ class FleetDriver:
             max_restarts=plan.max_restarts,
             options=options,
             variables=variables,
-            has_lost_model=self.records.step > 0 and not plan.is_unchanged,
+            has_lost_model=self.records.step > 0 and plan.kind.keeps_state,
             start_method=plan.start_method,
             fork_server=self._fork_server,
         )
@@ -256,7 +256,7 @@ class FleetDriver:
         if self._plan.is_local and self.records.step < GROWING_STEPS and now_s > self._memory_due_s:
             self._memory_due_s = now_s + MEMORY_S
             check_memory_left(self._plan)
-        is_unwrapped = max(self.phases) is Phase.STARTED and not self._plan.is_unchanged
+        is_unwrapped = max(self.phases) is Phase.STARTED and self._plan.kind.wraps_optimizer
         if now_s > self._hint_due_s and not self._has_started and is_unwrapped:
             self._hint_due_s = math.inf
             self._display.show_line(
@@ -304,7 +304,7 @@ class FleetDriver:
         self.phases[index], death = Phase.UNPLACED, journal.Died(0.0, why)
         self.records.add(index, death, self._find_time_s(index, death, 0.0))
         name = self._plan.names[index]
-        if self._plan.is_unchanged and not self._plan.max_restarts:
+        if not (self._plan.kind.keeps_state or self._plan.max_restarts):
             self._failure = f"{name} is lost ({why}), which has ended all ranks."
             self._stop(ComputeError.exit_code)
             return
@@ -330,7 +330,7 @@ class FleetDriver:
             self._failure = f"{name} was stopped by a signal, so the run is not finished."
         elif code:
             self._failure = f"{name} has ended with {describe_exit(code)}. Its output is in {path}."
-        elif self._plan.is_unchanged:
+        elif not self._plan.kind.wraps_optimizer:
             self._failure = (
                 f"--ddp: {script} has ended on {name} without calling init_process_group(). Pass "
                 "it the arguments with which it trains under torchrun, after --."
@@ -346,7 +346,7 @@ class FleetDriver:
                 'DistributedOptimizer. Train in "for batch in optimizer.batches(loader)".'
             )
         self._display.show_last_output(index)
-        self._awaits_cause = self._plan.is_unchanged and code == ComputeError.exit_code
+        self._awaits_cause = self._plan.kind.has_global_ranks and code == ComputeError.exit_code
         self._stop(max(code, 1) if code else ConfigError.exit_code)
 
     # -- The end ---------------------------------------------------------------------------------
@@ -417,7 +417,7 @@ class FleetDriver:
         )
         if (state := self._folder.resumed) is not None:
             self._display.show_line(f"offbeat: the run continues at step {state.point.step}.")
-        elif self._folder.has_records and plan.is_unchanged:
+        elif self._folder.has_records and not plan.kind.keeps_state:
             self._display.show_line(
                 f"offbeat: the run in {plan.out} is not finished, so the script runs again. It "
                 "resumes only from its own checkpoints."

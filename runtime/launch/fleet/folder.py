@@ -12,6 +12,7 @@ import tomli_w
 
 from offbeat.core.atomic_files import write_atomically
 from offbeat.core.errors import ConfigError, StorageError
+from offbeat.core.script_kinds import ScriptKind
 from offbeat.runtime.emulation.fleets import needs_emulation
 from offbeat.runtime.formats.settings import stamp_settings
 from offbeat.runtime.launch.fleet.plan import FleetPlan
@@ -54,7 +55,7 @@ class FleetFolder:
         self._plan = plan
         self.path = plan.out
         self.states = FleetStates(plan.out, plan.options.get("run", ""))
-        self._keeps_state = plan.options.get("save_every_s") != 0 and not plan.is_unchanged
+        self._keeps_state = plan.options.get("save_every_s") != 0 and plan.kind.keeps_state
         found = [name for name in FILES_OF_OTHER_RUNS if (self.path / name).exists()]
         self.has_records = bool(found)
         if found and (obstacle := self._find_obstacle()):
@@ -81,15 +82,15 @@ class FleetFolder:
 
     def _find_obstacle(self) -> str:
         """Return why the folder's run cannot be continued; "" if it can."""
-        is_unchanged = self._plan.is_unchanged
-        if is_unchanged and not self._has_unchanged_run():
+        keeps_state = self._plan.kind.keeps_state
+        if not (keeps_state or self._has_unchanged_run()):
             return "--fleet has not started with --ddp"
-        if not (is_unchanged or self.states.path.is_dir()):
+        if keeps_state and not self.states.path.is_dir():
             return "has no saved state of a fleet"
         with suppress(FileNotFoundError, ValueError):  # its driver was killed
             if json.loads((self.path / SUMMARY).read_bytes()).get("reason") == FINISHED:
                 return "is finished"
-        if is_unchanged:  # the script resumes from its own checkpoints
+        if not keeps_state:  # the script resumes from its own checkpoints
             return ""
         if self.states.has_other_run:
             return "has another --run"
@@ -151,7 +152,7 @@ class FleetFolder:
             "machines": "processes" if plan.engine is None else "Ray actors",
             "nproc_per_node": plan.processes,
         }
-        if plan.is_unchanged:
+        if plan.kind is ScriptKind.UNCHANGED:
             table["launch"]["ddp"] = True
         text = stamp_settings(tomli_w.dumps(table))
         self.replace("experiment.toml", text.encode(errors="replace"))

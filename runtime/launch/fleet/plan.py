@@ -9,6 +9,7 @@ from typing import Any
 from offbeat.core.errors import ConfigError
 from offbeat.core.limits import check_limit
 from offbeat.core.registry import Unset
+from offbeat.core.script_kinds import ScriptKind
 from offbeat.runtime.distributed.peers.launch_settings import HANG_TIMEOUT_S
 from offbeat.runtime.emulation.fleets import check_can_finish, needs_emulation
 from offbeat.runtime.experiment.engines import ENGINES, Ray
@@ -71,7 +72,7 @@ class FleetPlan:
         check_limit("--fleet", self.fleet.workers, MAX_HOSTS, "machines")
         check_machines(self.fleet.workers, self.options.get("min_replicas", 1), has_mailbox=False)
         majority = self.fleet.workers // 2 + 1
-        least = 1 if self.is_unchanged else self.options.get("min_replicas", majority)
+        least = self.options.get("min_replicas", majority) if self.kind.keeps_state else 1
         check_can_finish(self.fleet, least)  # an unchanged script ends with its first outage
         if self.pace is not None and not 0 < self.pace < math.inf:
             raise ConfigError(f"--pace must be a positive number such as 4, not {self.pace:g}.")
@@ -89,9 +90,9 @@ class FleetPlan:
         self.start_method = choose_start_method(self.given_start_method, self.is_local)
 
     @property
-    def is_unchanged(self) -> bool:
-        """Whether the script was given as ``--ddp``."""
-        return bool(self.options.get("is_unchanged"))
+    def kind(self) -> ScriptKind:
+        """How the script was written."""
+        return ScriptKind(self.options.get("kind", ScriptKind.PORTED))
 
     @property
     def command(self) -> list[str]:

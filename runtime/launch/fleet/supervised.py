@@ -53,7 +53,7 @@ class FleetSupervisor(Supervisor):
             self._journal.note(Died, why, True)
         while True:
             self._last_code = super()._run_once(restarts + self._kills)
-            is_killed = (scratch / KILLED).exists() and not self._launch.is_unchanged
+            is_killed = (scratch / KILLED).exists() and self._launch.kind.keeps_state
             if self._is_stopping or not self._last_code or not is_killed:
                 return self._last_code
             for path in [scratch / KILLED, *scratch.rglob(CURRENT_BATCH)]:  # no batch is to blame

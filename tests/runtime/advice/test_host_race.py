@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from offbeat.core.errors import ComputeError, ConfigError
+from offbeat.core.script_kinds import ScriptKind
 from offbeat.deploy.remote.request import HostsRequest
 from offbeat.runtime.advice import host_race
 from offbeat.runtime.advice.host_race import HostRace
@@ -24,7 +25,7 @@ def list_ends(times_s, batches=1):
 
 @pytest.fixture
 def run_race(monkeypatch):
-    def run_race(steps_s, minutes=5.0, is_unchanged=True, batches=1, balance_gain=1.0):
+    def run_race(steps_s, minutes=5.0, kind=ScriptKind.UNCHANGED, batches=1, balance_gain=1.0):
         asked = []
         monkeypatch.setattr(host_race, "monotonic", lambda: RUN_S * len(asked))
 
@@ -36,7 +37,7 @@ def run_race(monkeypatch):
                 step_s /= balance_gain
             return {"a": list_ends([step_s] * 40, batches)}
 
-        race = HostRace(is_unchanged, minutes)
+        race = HostRace(kind, minutes)
         race.run(time_run, print)
         return race, asked
 
@@ -54,7 +55,7 @@ def print_advice(race, capsys):
         processes=1,
         grace_s=None,
         forwarded={},
-        is_unchanged=race.is_unchanged,
+        kind=race.kind,
         include=[".root"],
     )
     _print_advice(race, request, steps=500)
@@ -93,11 +94,15 @@ def test_a_small_gain_keeps_ddp(run_race, capsys):
 
 
 @pytest.mark.parametrize(
-    ("is_unchanged", "batches", "balance"),
-    [(True, 1, "batch-size"), (False, 4, "micro-batches"), (False, 1, "none")],
+    ("kind", "batches", "balance"),
+    [
+        (ScriptKind.UNCHANGED, 1, "batch-size"),
+        (ScriptKind.PORTED, 4, "micro-batches"),
+        (ScriptKind.PORTED, 1, "none"),
+    ],
 )
-def test_balance_is_advised_where_it_can_divide_a_step(run_race, is_unchanged, batches, balance):
-    race, _ = run_race({INT4: 1.0}, is_unchanged=is_unchanged, batches=batches, balance_gain=2.0)
+def test_balance_is_advised_where_it_can_divide_a_step(run_race, kind, batches, balance):
+    race, _ = run_race({INT4: 1.0}, kind=kind, batches=batches, balance_gain=2.0)
     assert race.list_options(race.choose()) == {"algorithm": INT4, "balance": balance}
 
 

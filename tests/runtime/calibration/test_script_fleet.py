@@ -8,6 +8,7 @@ import torch
 from devices import DEVICES, simulate_named_device  # noqa: F401
 
 from offbeat.core.errors import ConfigError
+from offbeat.core.script_kinds import ScriptKind
 from offbeat.deploy.bandwidth import choose_targets
 from offbeat.runtime.calibration import rates
 from offbeat.runtime.calibration.output import write_fleet
@@ -71,7 +72,7 @@ def test_an_unchanged_script_is_charged_its_loader_and_its_step_but_no_waits(mon
         optimizer.step()
         clock.busy_s += 8 + 100 * (step % 5 == 0)  # the step, and an evaluation
         clock.waited_s += 70
-    machine = summarize_machine("a", entries, is_unchanged=True)
+    machine = summarize_machine("a", entries, kind=ScriptKind.UNCHANGED)
     assert (machine.batch_s, machine.sigma, machine.batches) == (1 + 5 + 8 / 4, 0, 40)
     assert "a batch takes 13,000.0 ms" in machine.notes[0]
 

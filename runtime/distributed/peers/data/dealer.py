@@ -148,7 +148,7 @@ class LedgerDealer:
     @property
     def is_lock_step(self) -> bool:
         """Whether the next step of the optimiser waits for every live machine."""
-        is_shared = self._setup.is_timed and not self._setup.is_unchanged
+        is_shared = self._setup.is_timed and not self._setup.draws_own_batches
         return not is_shared or self._stepper.current is not self._stepper
 
     def deal_step(self, request: StepRequest) -> Deal:
@@ -178,7 +178,7 @@ class LedgerDealer:
             except GeneratorExit:
                 if self.is_lock_step:
                     self._stepper.expect_step(False)
-                    if session.applied.version == version or self._setup.is_unchanged:
+                    if session.applied.version == version or self._setup.draws_own_batches:
                         state.turn_step, state.unfinished_step = step - 1, step
                     session.script.end_step(state.turn_step == step, is_interrupted=True)
                 raise
@@ -195,7 +195,7 @@ class LedgerDealer:
         if (
             isinstance(feed, LoaderFeed)
             and session.island.is_leader
-            and not self._setup.is_unchanged
+            and not self._setup.draws_own_batches
         ):
             digest = digest_batch(batch)
             with session.requesting() as requests:

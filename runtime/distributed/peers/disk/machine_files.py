@@ -100,7 +100,7 @@ class MachineFiles:
     def __init__(self, launch: LaunchSettings, island: MachineProcesses, parameters: int) -> None:
         self._island = island
         self.is_new_launch = os.environ.get("TORCHELASTIC_RESTART_COUNT") == "0"
-        self.is_new_launch |= launch.is_unchanged  # which skips no batch after a crash
+        self.is_new_launch |= launch.kind.draws_own_batches  # which skips no batch after a crash
         self.keeps_state = history.folder is not None and launch.save_every_s > 0
         parent = history.folder if history.folder and self.keeps_state else Path(launch.scratch)
         self.states = StateFolder(parent / name_state_folder(launch.run))

@@ -141,7 +141,11 @@ class ShareRecorder:
             if is_long and len(timed_s) >= MIN_TIMED_SHARES:
                 self._is_done = True
                 get_marker(launch, launch.name, DONE).touch()
-        if self._is_done and not launch.is_unchanged and _have_neighbours_reached(launch, DONE):
+        if (
+            self._is_done
+            and not launch.kind.has_global_ranks
+            and _have_neighbours_reached(launch, DONE)
+        ):
             end_script()
 
 
@@ -173,7 +177,7 @@ def make_timer(
 
     before_share = partial(recorder.prepare_share, launch, model)
     after_share = partial(recorder.add_share, launch)
-    if launch.is_unchanged:
+    if launch.kind.draws_own_batches:
         return UnchangedTimer(before_share, after_share, wait_for_device, read_collective_s)
     return BatchTimer(before_share, after_share, wait_for_device)
 

@@ -79,7 +79,7 @@ def connect_machine(
     emulation = find_emulation(launch)
 
     def open_links(wake: Callable[[], None], describe: Callable[[], dict[str, Any]]) -> StageLinks:
-        if launch.is_unchanged:
+        if launch.kind.has_global_ranks:
             links: Links = run_links.opened[0].open_channel(wake, describe)
         elif emulation is not None:
             links = EmulatedLinks(emulation, launch.index)

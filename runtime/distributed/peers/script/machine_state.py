@@ -130,7 +130,7 @@ class MachineState:
         self.note_attempt()
         place = script.pending["of step"]["position"] if script.pending else position.state()
         digest = secrets.token_bytes(16)
-        if launch.is_unchanged:  # DDP has given all the weights of rank 0
+        if launch.kind.has_global_ranks:  # DDP has given all the weights of rank 0
             digest = bytes(16)
         elif len(launch.names) > 1 and lost is None:  # machines with equal states need no copy
             state = self._read_comparable(script.model.frozen_digests)
@@ -294,7 +294,7 @@ class MachineState:
         self.files.note_batches(())
         self.note_attempt(has_batch=True)
         is_due = self.batches.bit_count() <= 1  # after batches 1, 2, 4, 8, ...
-        if not is_due or len(self._launch.names) == 1 or self._launch.is_unchanged:
+        if not is_due or len(self._launch.names) == 1 or not self._launch.kind.keeps_state:
             return
         try:
             self.script.check_encodable()
@@ -467,7 +467,7 @@ class MachineState:
     def save_last(self, is_sound: Callable[[], bool], is_alone: bool) -> None:
         """Save after the machine has left, and tell the supervisor if that fails."""
         files = self.files
-        if self._launch.is_unchanged:  # it restarts from the script's own checkpoints
+        if not self._launch.kind.keeps_state:  # it restarts from the script's own checkpoints
             return
         if (damage := self._setup.parameters.damage) and files.keeps_state:
             log.warning("%s This machine does not save such a model as its state.", damage)

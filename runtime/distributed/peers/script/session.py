@@ -344,7 +344,7 @@ class PeerSession:
 
     def _check_timeout(self, waited_s: float) -> None:
         """Raise ComputeError if an unchanged script has waited for longer than DDP would."""
-        if not (self.launch.is_unchanged and self.phase is Phase.TRAINING):
+        if not (self.launch.kind.has_global_ranks and self.phase is Phase.TRAINING):
             return
         if waited_s > (limit_s := find_timeout(dist.group.WORLD).total_seconds()):
             raise ComputeError(
@@ -524,7 +524,7 @@ class PeerSession:
             if self._emulation is not None:
                 self._emulation.scheduler.wait_for_round_thread()
             self._thread.join()
-            closes_links = self.member.ledger.has_ended and not self.launch.is_unchanged
+            closes_links = self.member.ledger.has_ended and not self.launch.kind.has_global_ranks
             if self._emulation is not None and closes_links:
                 self._emulation.wait_for_other_machines(self.launch.timeout_s)
         self.phase = Phase.LEFT

@@ -66,7 +66,7 @@ class PeerTeam:
         self.names = session.launch.names
         launch = session.launch  # a driver keeps the records, so its folder has only the state
         self.default_log = bool(launch.metrics or (launch.folder and not launch.has_driver))
-        self.default_log &= not launch.is_unchanged  # whose records outlast its training
+        self.default_log &= launch.kind.wraps_optimizer  # else ``ScriptRecords`` keeps them
         if launch.folder:
             history.folder = Path(launch.folder)
         self.on_leave = session.on_leave
@@ -97,7 +97,7 @@ class PeerTeam:
 
     def join(self, may_jump: bool) -> bool:
         session, position, has_joined = self._session, self._position, self.has_joined
-        if not session.launch.is_unchanged:  # which ends as it does under torchrun
+        if session.launch.kind.keeps_state:  # else it ends as it does under torchrun
             self._catch_sigterm()
         if not has_joined:
             if session.island.find_maxima(position.wants_stop)[0]:  # by the script's handler

@@ -329,7 +329,7 @@ class PeerExchange:
             return Turn.NOW if is_new or rounds.is_requested else self._find_poll_s()
         if rounds.is_requested and self._mailbox.has_bounded_lead:
             return Turn.AT_DEADLINE
-        if not rounds.is_requested or self._launch.is_unchanged:
+        if not rounds.is_requested or self._launch.kind.draws_own_batches:
             return Turn.WAIT
         if member.is_away_for(self._launch.timeout_s, now_s):
             return Turn.NOW

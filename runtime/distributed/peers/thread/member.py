@@ -300,7 +300,7 @@ class RunMember:
 
     def is_away_for(self, least_s: float, now_s: float) -> bool:
         """Return whether the script has been silent for ``least_s`` and for many batch times."""
-        if self._launch.is_unchanged:  # the timeout of its process group applies
+        if self._launch.kind.has_global_ranks:  # the timeout of its process group applies
             return False
         away_s = now_s - self.requests.seen_s
         return away_s > least_s and away_s > SLOW_FACTOR * median_high(self.requests.durations_s)
@@ -473,13 +473,13 @@ class RunMember:
             self.add_event("joined", node, "" if notes[node].has_model else "it copies the model")
         is_training = any(note.update.report for note in notes.values())
         for node, note in notes.items():
-            if self._launch.is_unchanged and note.is_closed and is_training:
+            if self._launch.kind.draws_own_batches and note.is_closed and is_training:
                 raise ComputeError(
                     f"{self._launch.names[node]} has ended after step {self.run_step}, while other "
                     "ranks train on. Give all ranks the same number of batches, and let them stop "
                     "together."
                 )
-            if node in rejected and self._launch.is_unchanged:
+            if node in rejected and not self._launch.kind.keeps_state:
                 raise Diverged(
                     f"at step {self.run_step}, {self._launch.names[node]} cannot go on: "
                     f"{rejected[node]}. Lower the learning rate, or change the weights in the same "
