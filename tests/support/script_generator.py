@@ -270,7 +270,8 @@ class Script:
 
     def _model(self):
         layer = {"batch_norm": "nn.BatchNorm1d(8)", "dropout": "nn.Dropout(0.05)"}.get(self.layer)
-        body = "nn.Linear(8, 8), " + f"{layer}, " * bool(layer) + "nn.Tanh(), nn.Linear(8, 8)"
+        # Directly before BatchNorm, a bias has only rounding errors, and would pass for unused.
+        body = "nn.Linear(8, 8), nn.Tanh(), " + f"{layer}, " * bool(layer) + "nn.Linear(8, 8)"
         hidden = "self.body(x)"
         if self.layer == "checkpoint":
             hidden = "torch.utils.checkpoint.checkpoint(self.body, x, use_reentrant=False)"
