@@ -34,6 +34,7 @@ from offbeat.deploy.remote.launcher import (
     NodeState,
     map_nodes,
 )
+from offbeat.runtime.launch.endings import STOPPED
 from offbeat.runtime.launch.fleet.folder import LOGS, SUMMARY
 from offbeat.runtime.launch.fleet.plan import FILES
 from offbeat.runtime.launch.fleet.records import METRICS
@@ -49,9 +50,7 @@ OUTSIDE = "outside"  # among a node's files: those from outside the working dire
 TICK_S = 0.2
 MAX_QUEUED_PARTS = 64
 ERROR_BYTES = 4000  # of a failed node's last output
-TERMINATED = 128 + signal.SIGTERM  # the exit code of a node that is stopped while it starts
-KILLED = 137  # and of one that has outlasted its grace time
-STOPPED = (INTERRUPTED, TERMINATED)
+KILLED = 137  # the exit code of a node that has outlasted its grace time
 
 
 def show_line(text: str) -> None:

@@ -36,7 +36,6 @@ from offbeat.deploy.remote.launcher import (
 from offbeat.deploy.remote.leftovers import open_temporary_runs_folder
 from offbeat.deploy.remote.probing import HostFacts
 from offbeat.deploy.remote.request import HostsRequest
-from offbeat.deploy.remote.unchanged import SETTLE_S, find_cause
 from offbeat.deploy.remote.variables import write_wrapper_call
 from offbeat.runtime.calibration.script_fleet import MachineTimes, summarize_machine
 from offbeat.runtime.distributed.peers.fleet.timed import (
@@ -45,6 +44,7 @@ from offbeat.runtime.distributed.peers.fleet.timed import (
     TimingEntry,
     read_entries,
 )
+from offbeat.runtime.launch.endings import SETTLE_S, RunEnd
 from offbeat.runtime.network.hosts import Hosts
 
 RATES_S = 300.0  # the timeout for a host's rates
@@ -160,9 +160,12 @@ class TemporaryDriver(HostsDriver):
             wait(ends.values(), SETTLE_S)
         # A guard that has ended one node has ended all.
         guards = [one for own in entries.values() for one in own if isinstance(one, ScriptEnded)]
-        failures = {node: state for node, state in states.items() if state != SUCCEEDED}
-        if failures and not guards:
-            node = find_cause(failures)
+        run_end = RunEnd(list(ends), len(ends))
+        run_end.codes = {
+            node: one if isinstance(one, int) else None for node, one in states.items()
+        }
+        if run_end.has_failed and not guards:
+            node = run_end.judge().machine
             output = ends[node].result()[1]
             raise ComputeError(f"it has failed on {node}. Its output ends:\n{output}")
         return {node: [*own, *guards] for node, own in entries.items()}

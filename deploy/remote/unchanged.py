@@ -1,52 +1,31 @@
-"""Follows a run of ``offbeat launch --hosts --ddp``, which needs all its machines to the end."""
+"""Follows a run of ``offbeat launch --hosts --ddp``, whose machines start and end together."""
 
-import math
-import time
 from collections.abc import Mapping
+from functools import cached_property
 
 from offbeat.core.errors import ComputeError, OffbeatError
-from offbeat.deploy.remote.following import KILLED, STOPPED, RunFollower, show_line
-from offbeat.deploy.remote.launcher import ALIVE, SUCCEEDED, UNREACHABLE, ExitCode, NodeState
+from offbeat.deploy.remote.following import KILLED, RunFollower, show_line
+from offbeat.deploy.remote.launcher import ALIVE, UNREACHABLE, ExitCode
+from offbeat.runtime.launch.endings import STOPPED, RunEnd
 from offbeat.runtime.launch.supervisor import INTERRUPTED
-
-SETTLE_S = 5.0  # after a failure, for the other nodes to report theirs, which may be its cause
-
-
-def find_cause(failures: Mapping[str, NodeState]) -> str:
-    """Return the node whose end best explains those of the others.
-
-    >>> find_cause({"a": 5, "b": 1, "c": 1}), find_cause({"a": 1, "b": "dead"})
-    ('b', 'b')
-    """
-
-    def rank_cause(node: str) -> int:
-        state = failures[node]
-        if not isinstance(state, ExitCode) or state in STOPPED:
-            return 0
-        return 2 if state == ComputeError.exit_code else 1  # that code reports a lost peer
-
-    return min(failures, key=rank_cause)
 
 
 class UnchangedFollower(RunFollower):
-    """Restarts no node, and stops all once one has failed."""
+    """Restarts no node, and stops all once the run has failed."""
 
     _max_restarts = 0
     _stop_note = ""
-    _stop_due_s = math.inf
 
-    def _list_failures(self) -> dict[str, NodeState]:
-        """Return the nodes that are lost, or that have ended early without being asked to."""
-        return {
-            node: state
-            for node, state in self._states.items()
-            if state not in (*ALIVE, SUCCEEDED)
-            and not (node in self._stopping and state in (*STOPPED, KILLED))
-        }
+    @cached_property
+    def _end(self) -> RunEnd:
+        return RunEnd(list(self._states), self._min_replicas)
 
-    def _has_failed(self) -> bool:
+    def _note_ends(self) -> None:
         """A node without ssh may still train. If it does not, the others fail."""
-        return any(state != UNREACHABLE for state in self._list_failures().values())
+        for node, state in self._states.items():
+            was_asked = node in self._stopping and state in (*STOPPED, KILLED)
+            if state not in (*ALIVE, UNREACHABLE) and not was_asked:
+                self._end.codes[node] = state if isinstance(state, ExitCode) else None
 
     def _choose_shown_node(self) -> None:
         """Keep the first, since the run ends with it."""
@@ -56,32 +35,23 @@ class UnchangedFollower(RunFollower):
             super()._show_failure(node)
 
     def _should_stop(self) -> bool:
-        has_one_ended = len(self._list_nodes(*ALIVE, UNREACHABLE)) < len(self._states)
-        if self._is_interrupted or (has_one_ended and not self._list_nodes(*ALIVE)):
+        self._note_ends()
+        if self._is_interrupted or (self._end.codes and not self._list_nodes(*ALIVE)):
             return True
-        if self._has_failed():
-            self._stop_due_s = min(self._stop_due_s, time.monotonic() + SETTLE_S)
-        return time.monotonic() > self._stop_due_s
+        return self._end.should_stop()
 
     def _judge_end(self, has_arrived: Mapping[str, bool]) -> int:
         again = "The same command runs the script again."
         if self._is_interrupted:
             show_line(f"the run is stopped. {again}")
             return INTERRUPTED
-        if not self._has_failed():
+        self._note_ends()
+        if not self._end.has_failed:
             return 0 if all(has_arrived.values()) else OffbeatError.exit_code
-        node = find_cause(failures := self._list_failures())
-        if (state := failures[node]) in STOPPED:
-            show_line(f"the run is stopped, because {node} was stopped on its host. {again}")
-            return INTERRUPTED
-        if not isinstance(state, ExitCode):
-            show_line(f"the run has failed, because {node} was lost. {again}")
-            return ComputeError.exit_code
-        if state == ComputeError.exit_code:  # the node's own message says which peer it has lost
-            super()._show_failure(node)
-            show_line(f"the run has failed. {again}")
-            return state
-        if node in self._stopping:
-            self._show_failure(node)
-        show_line(f"the run has failed, because {node} has ended with exit code {state}. {again}")
-        return state
+        self._end.codes |= dict.fromkeys(self._list_nodes(UNREACHABLE))
+        verdict = self._end.judge()
+        state = self._states[verdict.machine]
+        if state == ComputeError.exit_code or verdict.machine in self._stopping:
+            super()._show_failure(verdict.machine)
+        show_line(f"{verdict.text}. {again}")
+        return verdict.code

@@ -10,11 +10,12 @@ from enum import IntEnum, auto
 from pathlib import Path
 
 from offbeat.core import system
-from offbeat.core.errors import ComputeError, ConfigError, OffbeatError, StorageError
+from offbeat.core.errors import ConfigError, OffbeatError, StorageError
 from offbeat.runtime.distributed.reporting import journal
 from offbeat.runtime.emulation.fleets import needs_emulation
 from offbeat.runtime.engines.ray.job import read_user_variable
 from offbeat.runtime.forking.server import ForkServer
+from offbeat.runtime.launch.endings import RunEnd
 from offbeat.runtime.launch.fleet import supervised
 from offbeat.runtime.launch.fleet.agent import (
     VISIBLE_GPUS,
@@ -40,7 +41,6 @@ log = logging.getLogger("offbeat")
 
 TICK_S = 0.025
 FETCH_S = 3600.0  # after the scripts' time to save, for their states and files to arrive
-CAUSE_WAIT_S = 10.0  # for a failed machine to end, after its failure has ended the others
 SLOW_START_S = 120.0  # after which it asks whether the script has a DistributedOptimizer
 GROWING_STEPS = 3  # after which a script has allocated its memory
 MEMORY_S = 0.1  # between two looks at the free memory until then
@@ -129,7 +129,7 @@ class FleetDriver:
         self._display = Display(folder, plan.names)
         self._sites: dict[int, Site] = {}
         self._has_started = self._is_interrupted = self._is_paused = False
-        self._awaits_cause = False  # a machine has ended because of another, which is yet to end
+        self._end = RunEnd(plan.names, len(plan.names))  # unless the machines keep their state
         self._code = 0
         self._failure = ""
         self._kill_s = math.inf  # when the scripts that are stopping have had their time
@@ -150,6 +150,7 @@ class FleetDriver:
                     self._wait()
                     self._tick()
                 self._note_cut_saves()
+                self._judge_failure()
         except KeyboardInterrupt:  # the second Ctrl-C
             self._code = self._code or INTERRUPTED
         except Exception:
@@ -176,6 +177,8 @@ class FleetDriver:
                 self._note_loss(index, event.why)
             else:
                 self._apply_update(index, event)
+        if not self._code and self._has_failed_together():
+            self._stop(OffbeatError.exit_code)
         if not self._code:
             self._start_machines()
             self._watch_start()
@@ -305,8 +308,8 @@ class FleetDriver:
         self.records.add(index, death, self._find_time_s(index, death, 0.0))
         name = self._plan.names[index]
         if not (self._plan.kind.keeps_state or self._plan.max_restarts):
-            self._failure = f"{name} is lost ({why}), which has ended all ranks."
-            self._stop(ComputeError.exit_code)
+            self._end.codes[name] = None
+            self._display.show_line(f"offbeat: {name} is lost ({why}).")
             return
         self._display.show_line(
             f"offbeat: {name} is lost ({why}), and restarts where Ray has room."
@@ -321,9 +324,10 @@ class FleetDriver:
         if self._code == INTERRUPTED and code == StorageError.exit_code:
             self._code, self._failure = code, f"{name} has failed to save. Its output is in {path}."
             self._display.show_last_output(index)
-        # The other ranks of an unchanged script may end before the one whose failure ends them.
-        if self._awaits_cause and code not in (0, self._code, INTERRUPTED):
-            self._code, self._awaits_cause = 0, False
+        if code and not self._plan.kind.keeps_state:
+            if not (self._code and code == INTERRUPTED):
+                self._end.codes[name] = code
+            return
         if self._code or (not code and self._has_started):
             return
         if code == INTERRUPTED:
@@ -346,7 +350,6 @@ class FleetDriver:
                 'DistributedOptimizer. Train in "for batch in optimizer.batches(loader)".'
             )
         self._display.show_last_output(index)
-        self._awaits_cause = self._plan.kind.has_global_ranks and code == ComputeError.exit_code
         self._stop(max(code, 1) if code else ConfigError.exit_code)
 
     # -- The end ---------------------------------------------------------------------------------
@@ -354,13 +357,24 @@ class FleetDriver:
     def _interrupt(self) -> None:
         self._is_interrupted = True
 
+    def _has_failed_together(self) -> bool:
+        """Return whether to stop what is left of a run that restarts no single machine."""
+        is_training = Phase.JOINED in self.phases  # then the links pass a failure on
+        return self._end.should_stop() if is_training else self._end.has_failed
+
+    def _judge_failure(self) -> None:
+        if self._code == INTERRUPTED or not self._end.has_failed:
+            return
+        self._code, name, text = self._end.judge()
+        self._display.show_last_output(self._plan.names.index(name))
+        self._failure = f"{text}. The output of {name} is in {self._plan.out / LOGS / name}.log."
+
     def _stop(self, code: int) -> None:
         if not self._code:
-            wait_s = CAUSE_WAIT_S if self._awaits_cause else self._grace_s
-            self._code, self._kill_s = code, time.monotonic() + wait_s
+            self._code, self._kill_s = code, time.monotonic() + self._grace_s
             if self._emulator is not None:
                 self._emulator.stop(has_failed=code != INTERRUPTED)
-            for index in () if self._awaits_cause else range(len(self.phases)):
+            for index in range(len(self.phases)):
                 self.machines.call(index, MachineAgent.terminate)
 
     def _is_over(self) -> bool:
@@ -373,9 +387,7 @@ class FleetDriver:
         """Fail if a script that has trained is about to be killed."""
         pairs = zip(self._plan.names, self.phases, strict=True)
         running = ", ".join(name for name, phase in pairs if phase is Phase.JOINED)
-        if running and self._awaits_cause:
-            self._failure = f"{running} has stopped responding, which has ended all ranks."
-        elif running:
+        if running:
             self._code = StorageError.exit_code if self._code == INTERRUPTED else self._code
             self._display.show_line(
                 f"offbeat: the script of {running} has not ended within {self._grace_s:g} s of "
