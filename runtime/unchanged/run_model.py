@@ -44,7 +44,8 @@ class RunModel:
 
     Attributes:
         is_shared: Whether all replicas had the same model, and this one has not stepped since.
-        has_loaded_state: Whether an optimiser has loaded a state since the last step.
+        has_loaded: Whether the script has loaded a state dict since the last step.
+        has_loaded_state: Whether that was an optimiser's.
     """
 
     def __init__(
@@ -72,7 +73,7 @@ class RunModel:
         self._swapped: list[Swap] = []  # the parameters, and then some buffers
         self._hidden: list[Swap] = []  # the same, from ``hide`` until the next batch
         self._seen = self._detector.read_samples()  # in the last look
-        self._is_in_step = self._has_loaded = self.has_loaded_state = False
+        self._is_in_step = self.has_loaded = self.has_loaded_state = False
         self._before_load: Tensor | None = None  # its weights, if the script has loaded in a step
         self.is_shared = True
 
@@ -82,7 +83,7 @@ class RunModel:
         """Note that the script is about to load a state dict."""
         if self._is_in_step and not is_of_optimizer and self._before_load is None:
             self._before_load = self._read_parameters()
-        self._has_loaded = True
+        self.has_loaded = True
         self.has_loaded_state |= is_of_optimizer
 
     @contextmanager
@@ -104,10 +105,10 @@ class RunModel:
             self._check_not_trained_by_hand()
             if self.has_loaded_state or self._is_replaced():
                 return Edit.REPLACED
-        return Edit.RELOADED if self._has_loaded else Edit.NOTHING
+        return Edit.RELOADED if self.has_loaded else Edit.NOTHING
 
     def _check_not_trained_by_hand(self) -> None:
-        if self._has_loaded or not self._parameters.have_their_shapes():
+        if self.has_loaded or not self._parameters.have_their_shapes():
             return
         foreign = self._replica.optimizers.find_foreign()
         if foreign and (edited := foreign & self._detector.list_edited()):
@@ -123,10 +124,10 @@ class RunModel:
         if not parameters.have_their_shapes():
             return True
         if self._is_in_step:  # then a script may perturb them, as for a second gradient
-            return self._has_loaded
+            return self.has_loaded
         if parameters.parameters()[0].device != parameters.device:  # as for a last save
-            return self._has_loaded
-        return detector.finds_replaced() or (self._has_loaded and detector.has_changed())
+            return self.has_loaded
+        return detector.finds_replaced() or (self.has_loaded and detector.has_changed())
 
     def begin_batch(self) -> None:
         """Hide the run's model, and accept the script's edits as part of the training."""
@@ -134,7 +135,7 @@ class RunModel:
         with self._changed:
             if not self._is_in_step:
                 self._detector.begin_step()
-            self._is_in_step, self._has_loaded, self.has_loaded_state = True, False, False
+            self._is_in_step, self.has_loaded, self.has_loaded_state = True, False, False
             self._hidden = []
 
     def end_step(self, is_shared: bool) -> None:

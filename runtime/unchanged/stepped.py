@@ -73,6 +73,7 @@ class SteppedTraining(ReplicaTraining):
         replica = self._replica
         setup, connection, parameters = replica.setup, replica.connection, replica.parameters
         self.has_own_models, self.is_asynchronous = not setup.holds_one_model, setup.is_asynchronous
+        parameters.accepts_edits = True  # ``needs_restart`` judges them, with the other ranks
         self._scales = ExitStack()
         if (steps := replica.stepper.changed_steps) is not None:
             for optimizer in optimizers:
@@ -137,6 +138,9 @@ class SteppedTraining(ReplicaTraining):
             if is_dropped:
                 turns.settle_dropped_gradient()
             if not (edit and turns.agree(Stage.REPLACED_WEIGHTS, edit == Edit.REPLACED)):
+                # A clamp may stand out on one rank alone, but a load must not.
+                if edit == Edit.REPLACED and self.run_model.has_loaded:
+                    self._replica.parameters.accepts_edits = False
                 return False
         gather_from_all(None)  # no rank moves on before all have seen the others here
         self._kept = kept
@@ -264,6 +268,7 @@ class SteppedTraining(ReplicaTraining):
         replica, kept = self._replica, self._kept
         if kept is None and self.run_model.find_edit() is Edit.REPLACED:
             kept = self._keep_state()
+        replica.parameters.accepts_edits &= kept is None
         with torch.no_grad(), unobserved():
             if can_communicate := replica.can_communicate:
                 self._turns.end()

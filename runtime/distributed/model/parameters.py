@@ -73,6 +73,7 @@ class LoopParameters(ParameterVector):
     Attributes:
         is_offloaded: Whether copies of a model that is on a GPU are kept on the host.
         is_rounded: Whether a parameter has fewer digits than the vector.
+        accepts_edits: Whether the script's edits are known to be a part of the training.
         adapters: The layers that may merge trainable parameters into others.
         damage: The error message if an edit has left the model unfit for training; else "".
         fed_back: For each trainable parameter, whether its optimiser ``gains_from_feedback``; None
@@ -81,6 +82,8 @@ class LoopParameters(ParameterVector):
     Raises:
         ConfigError: There are none, or they are on several devices.
     """
+
+    accepts_edits = False
 
     def __init__(self, module: nn.Module) -> None:
         self.module = module

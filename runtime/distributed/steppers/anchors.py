@@ -125,7 +125,7 @@ class EditDetector:
 
     def take_replaced(self) -> set[int]:
         """Return the indices of the parameters that were replaced since the last call."""
-        flags = self._is_replaced.tolist()
+        flags = [] if self._parameters.accepts_edits else self._is_replaced.tolist()
         self._is_replaced = torch.zeros_like(self._is_replaced)
         return {index for index, is_replaced in enumerate(flags) if is_replaced}
 
