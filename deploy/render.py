@@ -9,6 +9,7 @@ import math
 import re
 import shlex
 import shutil
+import stat
 import sysconfig
 from collections.abc import Mapping
 from importlib.metadata import version
@@ -569,8 +570,9 @@ def write(files: Mapping[str, str | Path], folder: Path, *, overwrite: bool = Fa
                 path.write_text(source, encoding="utf-8")
             else:
                 shutil.copy2(source, path)
-            # A service or a container reads them as another user.
+            # A service or a container reads them as another user, who gets the private ones.
             is_program = name.endswith(".sh") or path.stat().st_mode & 0o100
-            path.chmod(0o755 if is_program else 0o644)
+            is_private = not (isinstance(source, str) or source.stat().st_mode & stat.S_IROTH)
+            path.chmod((0o755 if is_program else 0o644) & (0o700 if is_private else 0o777))
     except OSError as error:
         raise StorageError(f"{folder}: cannot be written ({error.strerror})") from None

@@ -40,8 +40,7 @@ RUN ls /wheels/offbeat-{{ version }}-*.whl \
 RUN pip install --no-cache-dir /wheels/*.whl --requirement /wheels/requirements.txt \
     && rm -rf /wheels
 {% if plan.files %}
-COPY files/ /files/
-RUN chmod -R a+rX /files
+COPY --chown={{ uid }}:{{ uid }} files/ /files/
 {% endif %}
 RUN useradd --create-home --user-group --uid {{ uid }} offbeat
 # As a number, so that Kubernetes can see that it is not root.

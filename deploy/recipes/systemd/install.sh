@@ -33,8 +33,8 @@ install -d -m 0700 -o {{ user }} "$etc/keys"
 {% endif %}
 install -m 0644 experiment.toml hosts.toml "$etc/"
 {% if plan.files %}
-cp -R files "$etc/"
-chmod -R a+rX "$etc/files"
+cp -R files "$etc/"  # which only its owner can read
+chown -R {{ user }} "$etc/files"
 {% endif %}
 units=()
 for node in "${nodes[@]}"; do

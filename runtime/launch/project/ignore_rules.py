@@ -4,6 +4,7 @@ import os
 import re
 import subprocess
 from collections.abc import Iterable
+from contextlib import suppress
 from functools import cache
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -74,7 +75,7 @@ class Repository(NamedTuple):
 
 
 def _ask_git(root: Path) -> Repository | None:
-    """Return None if ``root`` is no repository, if git refuses it, or if git is not installed."""
+    """Return None if ``root`` is no repository, or if git is not installed."""
     # In a hook of another repository, variables such as GIT_DIR would lead to that one.
     variables = {
         name: value
@@ -85,7 +86,7 @@ def _ask_git(root: Path) -> Repository | None:
 
     def read_entries(*words: str) -> list[str]:
         output = subprocess.check_output(
-            ["git", *words, "-z"],
+            ["git", "-c", "core.fsmonitor=false", *words, "-z"],
             cwd=root,
             env=variables,
             stdin=subprocess.DEVNULL,
@@ -93,13 +94,23 @@ def _ask_git(root: Path) -> Repository | None:
         )
         return os.fsdecode(output).split("\0")[:-1]
 
-    try:
-        files = [root / name for name in read_entries("ls-files")]
+    def list_as_owner() -> tuple[list[str], list[str]]:
         options = "--ignored=matching", "-unormal", "--ignore-submodules=all", "--no-renames"
         entries = read_entries("status", "--porcelain", *options)
-    except FileNotFoundError, subprocess.CalledProcessError:
+        return read_entries("ls-files"), [one[3:] for one in entries if one.startswith("!! ")]
+
+    def list_as_guest() -> tuple[list[str], list[str]]:
+        """Git refuses another user's repository, whose filters ``status`` would run."""
+        command = "-c", f"safe.directory={root}", "ls-files"
+        options = "--others", "--ignored", "--exclude-standard", "--directory"
+        return read_entries(*command), read_entries(*command, *options)
+
+    for list_names in list_as_owner, list_as_guest:
+        with suppress(FileNotFoundError, subprocess.CalledProcessError):
+            files, ignored = ({root / name for name in names} for names in list_names())
+            break
+    else:
         return None
-    ignored = {root / entry[3:] for entry in entries if entry.startswith("!! ")}
     folders = {folder for one in {file.parent for file in files} for folder in (one, *one.parents)}
     return Repository(ignored, {*files, *folders})
 

@@ -9,6 +9,7 @@ from itertools import islice
 from pathlib import Path
 
 from offbeat.core.errors import ConfigError
+from offbeat.runtime.launch.project.config_values import list_values
 from offbeat.runtime.launch.project.ignore_rules import IgnoreRules
 from offbeat.runtime.launch.project.names import (
     CACHE,
@@ -32,7 +33,8 @@ class ScriptFiles:
 
     That is its modules and packages, also in ``import_folders``, the configuration files beside
     it, and whatever these or its ``arguments`` name. Named data count only ``with_data``. A file
-    that the ``rules`` ignore counts only if it is imported or named.
+    that the ``rules`` ignore counts only if it is imported, or named by code, by an argument or by
+    a value of a configuration file that is itself named. Others may be a linter's.
 
     Attributes:
         paths: The files, and the folders that have to exist. Some may be secrets.
@@ -62,6 +64,9 @@ class ScriptFiles:
         self._folders = {root, script.parent} if script.is_relative_to(root) else {root}
         self._import_folders = {*self._folders, *import_folders}
         self._unread: list[Path] = []
+        self._used: set[Path] = set()
+        self._unused_configurations: list[Path] = []  # of imported packages
+        self._is_reading_used = True  # and not files that merely lie beside those
         self._named: set[Path] = set()
         self._modules: set[Path] = set()
         self._collect_files(arguments)
@@ -74,25 +79,40 @@ class ScriptFiles:
         for argument in arguments:
             for word in {argument, argument.rpartition("=")[2], *_split_words(argument)}:
                 self._follow_word(word, self._root)
+        self._read_files()
+        self._is_reading_used = False
         for folder in self._folders:
             usual = [path for name in CONFIG_FOLDERS for path in _walk_files(folder / name)]
             code = [path for path in usual if path.suffix == ".py"]
             for path in *code, *filter(_is_configuration, [*folder.iterdir(), *usual]):
-                if not self._rules.is_ignored(path):
-                    self._add_file(path)
+                self._add_file(path)
+        self._unread += self._unused_configurations
+        self._read_files()
+
+    def _read_files(self) -> None:
         while self._unread:
             path = self._unread.pop()
             if path.suffix == ".py":
                 self._read_code(path)
             elif _is_configuration(path):
-                for word in _split_words(path.read_text("utf-8", "replace")):
-                    self._follow_word(word, path.parent)
+                for value in list_values(path):
+                    for word in {value, *_split_words(value)}:
+                        self._follow_word(word, path.parent)
 
-    def _add_file(self, path: Path) -> None:
-        if path not in self.paths:
-            self.paths.add(path)
-            if not is_secret(path):
-                self._unread.append(path)
+    def _add_file(self, path: Path, is_named: bool = True) -> None:
+        if path in self._used or self._is_withheld(path):
+            return
+        self.paths.add(path)
+        if is_secret(path):
+            return
+        if is_named or path.suffix == ".py":
+            self._used.add(path)
+            self._unread.append(path)
+        else:
+            self._unused_configurations.append(path)
+
+    def _is_withheld(self, path: Path) -> bool:
+        return not self._is_reading_used and self._rules.is_ignored(path)
 
     def _read_code(self, path: Path) -> None:
         try:
@@ -134,7 +154,7 @@ class ScriptFiles:
                 is_text = path.suffix == ".py" or _is_configuration(path)
                 is_library = path.suffix == ".so"  # an extension may link to it
                 if is_library or (is_text and (is_whole or not self._rules.is_ignored(path))):
-                    self._add_file(path)
+                    self._add_file(path, is_named=not self._is_reading_used)
 
     def _follow_word(self, word: str, own_folder: Path) -> None:
         """Add the path or the module that a string names, such as Hydra's ``_target_``."""
@@ -148,12 +168,15 @@ class ScriptFiles:
             path = Path(os.path.normpath(folder / word))
             if word.isidentifier() and os.path.isfile(f"{path}.py"):
                 self._add_file(Path(f"{path}.py"))
+            if word.isidentifier():  # as Hydra's config_name
+                for named in filter(os.path.isfile, (Path(f"{path}.yaml"), Path(f"{path}.yml"))):
+                    self._add_file(named)
             if os.path.exists(path):
                 self._add_named_path(path)
             elif self._root in path.parent.parents and os.path.isdir(path.parent):
                 if re.search(r"[*?{%]|[_-]$", path.name):  # a pattern, or the start of an f-string
                     self._add_named_path(path.parent)
-                else:  # perhaps an output
+                elif not self._is_withheld(path.parent):  # perhaps an output
                     self.paths.add(path.parent)
             elif self._with_data and re.search(r"[*?]", word):  # as in corpus/*/*.txt
                 named = next(above for above in path.parents if not re.search(r"[*?]", str(above)))
@@ -161,7 +184,7 @@ class ScriptFiles:
                     self._add_named_path(named)
 
     def _add_named_path(self, path: Path) -> None:
-        if path in self._named or self._root.is_relative_to(path):
+        if path in self._named or self._root.is_relative_to(path) or self._is_withheld(path):
             return
         self._named.add(path)
         if not path.is_relative_to(self._root):
