@@ -68,6 +68,7 @@ LANDLOCK_GET_VERSION = LANDLOCK_PATH_BENEATH = 1
 MIN_LANDLOCK_VERSION = 3  # of Linux 6.2; earlier ones cannot forbid truncation
 # Writing, removing a folder or a file, making a folder, a file or a link, moving, and truncating.
 LANDLOCK_CHANGES = sum(1 << bit for bit in (1, 4, 5, 7, 8, 12, 13, 14))
+LANDLOCK_MAKE_FOLDER = 1 << 7
 TRIM_THRESHOLD = -1  # parameters of mallopt(3)
 MMAP_THRESHOLD = -3
 MAX_THRESHOLD = 2**31 - 1
@@ -222,26 +223,31 @@ def _call_linux(name: str, *arguments: int | bytes | None) -> int:
     return -1 if function is None else function(*values)
 
 
+@cache
 def can_restrict_writes() -> bool:
     """Return whether this system has Landlock, by which a process gives up rights of its own."""
     version = _call_linux("syscall", LANDLOCK_CREATE_RULESET, None, 0, LANDLOCK_GET_VERSION)
     return version >= MIN_LANDLOCK_VERSION
 
 
-def restrict_writes(folders: Sequence[Path]) -> None:
-    """Let this thread and all that it starts write only in ``folders``, if the system can."""
+def restrict_writes(folders: Sequence[Path], makes_folders: bool = False) -> None:
+    """Let this thread and all that it starts write only in ``folders``, if the system can.
+
+    With ``makes_folders``, they may still make folders anywhere.
+    """
     if not can_restrict_writes():
         return
+    changes = LANDLOCK_CHANGES & ~LANDLOCK_MAKE_FOLDER if makes_folders else LANDLOCK_CHANGES
 
     def call(name: str, *arguments: int | bytes) -> int:
         if (result := _call_linux(name, *arguments)) < 0:
             raise OSError(f"Landlock cannot restrict writes: {name}({arguments[0]!r}) has failed")
         return result
 
-    rules = call("syscall", LANDLOCK_CREATE_RULESET, struct.pack("=Q", LANDLOCK_CHANGES), 8, 0)
+    rules = call("syscall", LANDLOCK_CREATE_RULESET, struct.pack("=Q", changes), 8, 0)
     for folder in filter(os.path.isdir, folders):
         descriptor = os.open(folder, os.O_PATH)
-        rule = struct.pack("=Qi", LANDLOCK_CHANGES, descriptor)
+        rule = struct.pack("=Qi", changes, descriptor)
         call("syscall", LANDLOCK_ADD_RULE, rules, LANDLOCK_PATH_BENEATH, rule, 0)
         os.close(descriptor)
     call("prctl", PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0)

@@ -112,6 +112,8 @@ WALL_CLOCK_READERS = (
     "deploy/",
     "runtime/run/loop_folder.py",
     "runtime/distributed/peers/disk/saved_state.py",
+    "runtime/launch/rank_group.py",
+    "runtime/launch/copies/finished.py",
 )
 SYSTEM_MODULE = "core/system.py"
 # What Linux has and macOS or Windows lacks, or what behaves differently there.

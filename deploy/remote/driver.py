@@ -19,6 +19,7 @@ import msgspec
 
 from offbeat.core.atomic_files import write_atomically
 from offbeat.core.errors import ConfigError, StorageError
+from offbeat.core.script_kinds import ScriptKind
 from offbeat.core.toml_files import load_toml
 from offbeat.deploy import render
 from offbeat.deploy.doctor import Finding
@@ -44,6 +45,7 @@ from offbeat.deploy.remote.placement import NodeShare, list_logins, propose_host
 from offbeat.deploy.remote.probing import HostFacts, make_host_error, probe_hosts
 from offbeat.deploy.remote.project import Project
 from offbeat.deploy.remote.request import HostsRequest
+from offbeat.deploy.remote.script_files import ScriptFiles
 from offbeat.deploy.remote.unchanged import UnchangedFollower
 from offbeat.deploy.remote.variables import (
     WRAPPER,
@@ -54,12 +56,13 @@ from offbeat.deploy.remote.variables import (
 from offbeat.deploy.remote.working_copy import CopyLayout, CopyUpdate
 from offbeat.deploy.shipping import DIGEST_LENGTH, SHIPPED
 from offbeat.runtime.allreduce.quorum.rounds import count_majority
+from offbeat.runtime.distributed.peers.launch_settings import GRACE_S
 from offbeat.runtime.formats.versions import HOSTS_LAUNCH_FORMAT, read_format
-from offbeat.runtime.launch.fleet.grace import GRACE_S
 from offbeat.runtime.launch.fleet.records import METRICS
 from offbeat.runtime.launch.fleet.shipping import PackedFile, make_keys, unpack_files
 from offbeat.runtime.launch.machine_settings import check_machines
 from offbeat.runtime.launch.project.files import MAX_NAMED
+from offbeat.runtime.launch.run_folder import is_finished, make_finished_error
 from offbeat.runtime.network.hosts import Hosts
 from offbeat.runtime.run.lock import RunLock
 from offbeat.runtime.run.loop_folder import FILES_OF_OTHER_RUNS
@@ -189,7 +192,9 @@ class HostsDriver:
             is_over = SUCCEEDED in states.values() or CLOSED in states.values()
             to_start = stopped if self._request.kind.keeps_state and not is_over else []
         else:
+            self._check_not_finished(states)
             self._prepare_hosts(states)
+            self._restore_files()
             states, to_start = dict.fromkeys(record.nodes, RUNNING), record.nodes
         follower = (RunFollower if self._request.kind.keeps_state else UnchangedFollower)(
             self.launcher, self._request.out, states, record.min_replicas, record.workdir
@@ -231,6 +236,19 @@ class HostsDriver:
             )
         return False
 
+    def _check_not_finished(self, states: Mapping[str, NodeState]) -> None:
+        """A ported script goes on from its saved state, but an unchanged one would begin again."""
+        was_unchanged = ScriptKind.UNCHANGED.option in self._record.words
+        has_finished = SUCCEEDED in states.values() or is_finished(self._request.out)
+        if has_finished and (was_unchanged or not self._request.kind.keeps_state):
+            raise make_finished_error(self._request.out)
+
+    def _restore_files(self) -> None:
+        if not self._request.kind.keeps_state:
+            files = ScriptFiles(self.launcher, self._request.out, self._record.workdir)
+            if count := files.restore(self._record.nodes):
+                show_line(f"the hosts get {count:,} fetched files of a host that is gone.")
+
     def _open_run(self) -> None:
         """Read the record and the project, and prepare the shared connections."""
         self._remove_staged_files()  # those of a command that was killed
@@ -271,8 +289,9 @@ class HostsDriver:
         facts = probe_hosts(self._logins, request.variables, self._list_crowded_logins())
         candidates = propose_host_files(self._listed, facts, request.processes)
         nodes = [node.name for node in candidates[0].nodes()]
-        given = request.forwarded.get("min_replicas") if request.kind.keeps_state else len(nodes)
-        record.min_replicas = given if isinstance(given, int) else count_majority(len(nodes))
+        given = request.forwarded.get("min_replicas")
+        default = count_majority(len(nodes)) if request.kind.keeps_state else len(nodes)
+        record.min_replicas = given if isinstance(given, int) else default
         check_machines(len(nodes), record.min_replicas, has_mailbox=False)
         self._check_can_continue(nodes, states)
         self._describe_copy(facts)
@@ -307,6 +326,7 @@ class HostsDriver:
             problem = f"{unknown[0]} has not replied, and may still be running. Try again."
             raise make_host_error([problem])
         may_have_trained = self._record.is_open or (self._request.out / METRICS).exists()
+        may_have_trained &= self._request.kind.keeps_state  # else it gets its fetched files back
         if may_have_trained and all(states.get(node, MISSING) == MISSING for node in nodes):
             raise ConfigError(
                 f"--out: {self._request.out} has a run of {', '.join(states)}, but none of these "

@@ -1,7 +1,6 @@
 """Follows the nodes of a run to its end, stops them on Ctrl-C, and fetches their files."""
 
 import codecs
-import os
 import queue
 import shlex
 import shutil
@@ -34,9 +33,10 @@ from offbeat.deploy.remote.launcher import (
     NodeState,
     map_nodes,
 )
+from offbeat.deploy.remote.script_files import name_file
+from offbeat.runtime.launch.copies.mirror import FILES
 from offbeat.runtime.launch.endings import STOPPED
 from offbeat.runtime.launch.fleet.folder import LOGS, SUMMARY
-from offbeat.runtime.launch.fleet.plan import FILES
 from offbeat.runtime.launch.fleet.records import METRICS
 from offbeat.runtime.launch.supervisor import INTERRUPTED, MAX_RESTARTS
 from offbeat.runtime.run.loop_evaluations import EVALUATIONS
@@ -46,7 +46,6 @@ from offbeat.runtime.run.records import read_lines
 RECIPE = "ssh"  # in the run folder: launch.sh, and each node's records
 RECONNECT_S = 3.0
 RECORDS_S, MAX_RECORDS_S = 2.0, 60.0  # between two copies; longer if a copy takes long
-OUTSIDE = "outside"  # among a node's files: those from outside the working directory
 TICK_S = 0.2
 MAX_QUEUED_PARTS = 64
 ERROR_BYTES = 4000  # of a failed node's last output
@@ -117,7 +116,7 @@ class RunFollower:
     def run(self, to_start: Sequence[str]) -> int:
         """Start these nodes, and return the command's exit code once the run has ended."""
         (self._out / LOGS).mkdir(exist_ok=True)
-        copier = threading.Thread(target=self._copy_records, daemon=True)
+        copiers = self._list_copiers()
         handler = signal.signal(signal.SIGINT, self._interrupt)
         try:
             map_nodes(partial(self._call, "start"), to_start)
@@ -128,7 +127,7 @@ class RunFollower:
             )
             for node in self._states:
                 self._start_reader(node)
-            if self._workdir:
+            for copier in copiers:
                 copier.start()
             while not self._should_stop():
                 self._read_next_part()
@@ -141,9 +140,13 @@ class RunFollower:
             signal.signal(signal.SIGINT, handler)
             self._ended.set()
             self._launcher.cancel_calls()
-        if copier.is_alive():
+        for copier in copiers:
             copier.join()
         return self._conclude()
+
+    def _list_copiers(self) -> list[threading.Thread]:
+        """Return the threads that keep the run folder up to date."""
+        return [threading.Thread(target=self._copy_records, daemon=True)] if self._workdir else []
 
     def _interrupt(self, number: int, frame: FrameType | None) -> None:
         self._is_interrupted = True
@@ -277,7 +280,7 @@ class RunFollower:
         return len(self._list_nodes(RUNNING, UNREACHABLE)) < self._min_replicas
 
     def _stop_nodes(self) -> None:
-        """Send all nodes SIGTERM at once, and follow them while they save."""
+        """Stop all nodes at once, and follow them while they save."""
         self._stopping = set(self._list_nodes(*ALIVE))
         if self._stopping:
             show_line(f"stopping {', '.join(sorted(self._stopping))}{self._stop_note}.")
@@ -289,9 +292,12 @@ class RunFollower:
                     calls[node].start()
             self._read_next_part()
 
+    def _choose_stop_command(self, node: str) -> str:
+        return "stop"
+
     def _stop_node(self, node: str) -> None:
         try:
-            self._launcher.call("stop", node)
+            self._launcher.call(self._choose_stop_command(node), node)
         except HostError as error:
             if not self._ended.is_set():
                 show_line(f"{error}.")
@@ -304,21 +310,20 @@ class RunFollower:
         folder = self._get_records(node) if what == "records" else self._out / FILES / node
         if what == "records" and folder.exists():
             shutil.rmtree(folder)
+        rename = Path if what == "records" else partial(name_file, self._workdir)
         try:
-            self._launcher.fetch(what, node, folder, Path if what == "records" else self._rename)
+            self._launcher.fetch(what, node, folder, rename)
         except HostError as error:
             show_line(f"{error}.")
             return False
         return True
 
-    def _rename(self, place: Path) -> Path:
-        """Return a file's path from the working directory, with OUTSIDE for each step up."""
-        parts = Path(os.path.relpath(place, self._workdir or ".")).parts
-        return Path(*(OUTSIDE if part == ".." else part for part in parts))
+    def _fetch_outputs(self, node: str) -> bool:
+        return self._fetch("outputs", node)
 
     def _fetch_node(self, node: str) -> bool:
         is_reachable = self._states[node] != UNREACHABLE
-        return is_reachable and self._fetch("records", node) and self._fetch("outputs", node)
+        return is_reachable and self._fetch("records", node) and self._fetch_outputs(node)
 
     def _publish_records(self, nodes: list[str]) -> None:
         """Make the records of the node that has seen most those of the run."""

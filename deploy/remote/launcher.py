@@ -141,16 +141,21 @@ class Launcher:
             yield from _read_log_parts(output)
 
     def fetch(
-        self, what: str, node: str, folder: Path, rename: Callable[[Path], Path] = Path
+        self,
+        what: str,
+        node: str,
+        folder: Path,
+        rename: Callable[[Path], Path] = Path,
+        data: IO[bytes] | None = None,
     ) -> None:
-        """Copy a node's "records", "outputs" or "saved" state into ``folder``, under new names.
+        """Copy the archive of a command that reads ``data`` into ``folder``, under new names.
 
         Raises:
             HostError: They have not arrived completely.
             StorageError: They cannot be written.
         """
         try:
-            with self._open(what, node) as output:
+            with self._open(what, node, data=data) as output:
                 if b"offbeat-archive\n" in output:
                     _unpack_archive(output, folder, rename)
         except tarfile.TarError as error:

@@ -91,6 +91,9 @@ class HostsRequest:
             environment.append(f"OMP_NUM_THREADS={share.threads}")
         words = ["launch", f"{up}/hosts.toml", "--node", node, "--device", share.device]
         words += ["--keys", f"{up}/keys/{node}", "--out", f"{up}/run-{node}"]
+        if not self.kind.keeps_state:
+            words += ["--copy", f"{up}/work-{share.copy}"]
+            words += [] if self.grace_s is None else [f"--grace-s={self.grace_s:g}"]
         words += self.list_launch_words("" if share.is_first else "metrics", workdir)  # one port
         wrapper = write_wrapper_call(node, share.login)
         return f"{wrapper} {shlex.join(environment)} {share.login.offbeat} {shlex.join(words)}"

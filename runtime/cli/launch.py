@@ -9,6 +9,7 @@ import typer
 
 from offbeat.core.errors import ConfigError
 from offbeat.core.script_kinds import ScriptKind
+from offbeat.core.streams import ignore_closed_pipes
 from offbeat.core.toml_files import load_toml
 from offbeat.runtime.cli.options import Keys
 from offbeat.runtime.cli.runs import choose_run_folder
@@ -94,7 +95,10 @@ def launch(
         str, typer.Option(help="cuda:K shows the script only the K-th GPU, or group of GPUs.")
     ] = "cpu",
     min_replicas: Annotated[
-        int | None, _for_host_file("Pause with fewer machines than this (default: a majority).", 1)
+        int | None,
+        _for_host_file(
+            "Train on while so many machines are left (default: a majority; with --ddp, all).", 1
+        ),
     ] = None,
     run: Annotated[
         str | None, _for_host_file("A name for this run. Machines with another cannot join it.")
@@ -123,7 +127,7 @@ def launch(
     ] = None,
     grace_s: Annotated[
         float | None,
-        _for_host_file("With --fleet or --hosts, the time to save after SIGTERM (90).", 0),
+        _for_host_file("The time that a script has to save when it is stopped (90).", 0),
     ] = None,
     start_method: Annotated[
         StartMethod | None,
@@ -201,6 +205,9 @@ def launch(
             rich_help_panel=PANEL,
         ),
     ] = False,
+    copy: Annotated[
+        Path | None, typer.Option(help="For --hosts, the host's copy of the project.", hidden=True)
+    ] = None,
     time_batches: Annotated[
         float | None, typer.Option(help="For calibrate, time them alone so long.", hidden=True)
     ] = None,
@@ -218,7 +225,6 @@ def launch(
         _check_ddp_options(
             script=script,
             module=module or None,
-            min_replicas=min_replicas,
             save_every_s=save_every_s,
             **{"continue": continues or None},
         )
@@ -248,6 +254,8 @@ def launch(
     given["kind"] = kind = ScriptKind.PORTED if ddp is None else ScriptKind.UNCHANGED
     check_method_options(given)
     release_torch_threads()
+    if fleet is not None or hosts is not None or ddp is not None:
+        ignore_closed_pipes()
     # Without an address, the parser takes the script's first argument for one.
     words = [] if address is None else [address, *(arguments or ())]
     has_keys = folder is not None and folder != Path(os.environ.get("OFFBEAT_KEYS", ""))
@@ -325,10 +333,17 @@ def launch(
             "--seed selects the random draws of an emulated --fleet. If it is an argument of the "
             "script, put it after --."
         )
-    if grace_s is not None:
+    if grace_s is not None and kind.keeps_state:
         raise ConfigError(
-            "--grace-s is for --fleet and --hosts. One machine waits for its script; leave it out."
+            "--grace-s is for --fleet, --hosts and --ddp. One machine waits for its script; leave "
+            "it out."
         )
+    if grace_s is not None:
+        given["grace_s"] = grace_s
+    if copy is not None and time_batches is None:
+        given["copy"] = str(copy.absolute())
+        if copy.name == f"work-{name}":  # and not that of the host's first machine
+            given["copy_lists"] = str(copy.absolute().with_name(name))
     if engine is not None:
         raise ConfigError(
             "--engine starts the machines of a fleet. Add --fleet 4, or leave it out."
@@ -392,7 +407,7 @@ def _check_ddp_options(**unused: object) -> None:
         reason = (
             "it names the script itself. Keep one of them"
             if key in ("script", "module")
-            else "such a script needs all ranks, and resumes from its own checkpoints. Leave it out"
+            else "such a script resumes from its own checkpoints. Leave it out"
         )
         raise ConfigError(f"--{key.replace('_', '-')} cannot be combined with --ddp: {reason}.")
 

@@ -150,7 +150,9 @@ SEAMS = {
         "_pre_forward _post_forward _remove_autograd_hooks _update_process_group"
     ),
     "torch.utils.data.dataloader": "_BaseDataLoaderIter._reset",
-    "torch.distributed.distributed_c10d": "_new_process_group_helper _world.pg_backend_config",
+    "torch.distributed.distributed_c10d": (
+        "_new_process_group_helper _world.pg_backend_config _tensor_to_object"
+    ),
     "torch.nn:Module": "_call_impl _wrapped_call_impl",
     "torch.autograd.graph": "Node._input_metadata",
 }
@@ -184,6 +186,15 @@ def wrap_attribute(owner: object, name: str, replacement: Callable[..., Any]) ->
         return replacement(original, *arguments, **named)
 
     setattr(owner, name, call)
+
+
+def ignore_object_sizes() -> None:
+    """Let collectives of objects unpickle a whole padded buffer, whatever its stated size."""
+
+    def unpickle(read: Any, tensor: Tensor, size: object, *given: Any, **named: Any) -> Any:
+        return read(tensor, tensor.numel(), *given, **named)
+
+    wrap_attribute(dist.distributed_c10d, "_tensor_to_object", unpickle)
 
 
 def wrap_ddp_forward(before: Callable[..., Any], after: Callable[..., Any]) -> None:

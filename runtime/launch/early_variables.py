@@ -51,9 +51,14 @@ def add_to_environment(environment: Mapping[str, str], scratch: Path, rank: int)
     return {name: value for name, value in variables.items() if value is not None}
 
 
+def has_restart_request(scratch: Path) -> bool:
+    """Return whether a rank has ended to be started with its early variables."""
+    return (scratch / RESTART_REQUEST).exists()
+
+
 def take_restart_request(scratch: Path) -> bool:
-    """Return whether a rank has ended to be started with its early variables, and forget that."""
-    is_requested = (scratch / RESTART_REQUEST).exists()
+    """Like ``has_restart_request``, and forget that."""
+    is_requested = has_restart_request(scratch)
     (scratch / RESTART_REQUEST).unlink(missing_ok=True)
     return is_requested
 

@@ -42,6 +42,10 @@ class RunEnd:
         self.codes: dict[str, int | None] = {}
         self._due_s = math.inf
 
+    def needs_all(self) -> None:
+        """Note that the run has not begun, which takes every machine."""
+        self._spare = 0
+
     def list_failed(self) -> list[str]:
         """Return the machines that have not finished their scripts."""
         return [name for name, code in self.codes.items() if code != 0]

@@ -31,7 +31,8 @@ def make_launch_settings(hosts: Hosts, name: str, processes: int, **given: Any) 
     }
     if given.get("kind") is ScriptKind.UNCHANGED:
         computers = [host.address for host in hosts.hosts for _ in range(host.slots)]
-        given |= {"computers": computers, "min_replicas": len(nodes), "save_every_s": 0.0}
+        given |= {"computers": computers, "save_every_s": 0.0}
+        defaults["min_replicas"] = len(nodes)
         given["max_batch"] = next(
             one.max_batch or 0 for one in hosts.hosts if one.name == node.host
         )

@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from pathlib import Path
 
-from offbeat.algorithms.base import ALGORITHMS
+from offbeat.algorithms.base import ALGORITHMS, is_torch_ddp
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import FILE_REFERENCE, parse_call
 from offbeat.core.script_kinds import ScriptKind
@@ -43,6 +43,10 @@ def check_method_options(options: Mapping[str, object]) -> None:
     if options.get("kind") is ScriptKind.UNCHANGED:
         check_method(algorithm or DEFAULT_METHOD, balance not in ("", NO_BALANCE))
         parse_balance(balance)
+        if options.get("min_replicas") and is_torch_ddp(algorithm):
+            raise ConfigError(
+                "--min-replicas: ddp is PyTorch's own, which needs all ranks. Use allreduce."
+            )
     elif balance.startswith(BATCH_SIZE):
         raise ConfigError(f"balance: {BATCH_SIZE} is for --ddp. With --script, use micro-batches.")
     elif balance not in ("", "micro-batches", NO_BALANCE):

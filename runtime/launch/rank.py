@@ -11,7 +11,8 @@ import threading
 from pathlib import Path
 
 from offbeat.core import system
-from offbeat.core.errors import FINAL_CODES
+from offbeat.core.errors import FINAL_CODES, OffbeatError
+from offbeat.core.streams import ignore_closed_pipes
 from offbeat.runtime.distributed.peers.disk.attempts import FINAL_CODE, write_line
 from offbeat.runtime.distributed.peers.launch_settings import read_launch_settings
 from offbeat.runtime.distributed.peers.script.sigterm import reporting_sigterm
@@ -52,10 +53,13 @@ def main() -> None:
     supervisor, listener = map(int, sys.argv[1:3])
     del sys.argv[:3]
     system.exit_with_parent(supervisor)
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the supervisor turns Ctrl-C into SIGTERM
-    _end_forks_with_this_process()
     launch = read_launch_settings()
     assert launch is not None
+    if launch.kind.keeps_state:
+        signal.signal(signal.SIGINT, signal.SIG_IGN)  # the supervisor turns Ctrl-C into SIGTERM
+    if not launch.has_driver:
+        ignore_closed_pipes()
+    _end_forks_with_this_process()
     rank = launch.process_index
     if get_preloaded() is not None:
         _forget_shadowed_modules(Path(sys.argv[0]).resolve(), find_import_folder())
@@ -77,11 +81,9 @@ def main() -> None:
         EarlyVariables(preloaded, Path(launch.scratch), rank).watch()
     watch_files([launch.scratch, launch.emulation])
     if launch.timing is not None:
-        from offbeat.runtime.distributed.peers.fleet.timed import record_race
-        from offbeat.runtime.launch.timing_guards import guard_timed_script
+        from offbeat.runtime.launch.timed_script import prepare_timing
 
-        guard_timed_script(launch)
-        record_race(launch)
+        prepare_timing(launch)
     try:
         with reporting_sigterm(Path(launch.scratch)):
             run_script(refusing_unported(launch) if unchanged is None else unchanged.running())
@@ -91,7 +93,8 @@ def main() -> None:
     except SystemExit as error:
         log_failure(error)
         # A thread of torch can abort the interpreter while it shuts down, which hides this code.
-        if isinstance(error.code, int) and error.code in FINAL_CODES:
+        is_offbeats = launch.kind.wraps_optimizer or isinstance(error.__context__, OffbeatError)
+        if is_offbeats and isinstance(error.code, int) and error.code in FINAL_CODES:
             write_line(Path(launch.scratch, FINAL_CODE), error.code)
         raise
 

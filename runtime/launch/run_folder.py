@@ -1,12 +1,14 @@
 """Gives each machine a run folder of its own, also if all pass one ``--out`` on a shared disk."""
 
+import json
 import logging
 import os
 import shutil
 import time
+from contextlib import suppress
 from pathlib import Path
 
-from offbeat.core.errors import StorageError
+from offbeat.core.errors import ConfigError, StorageError
 from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings
 
 log = logging.getLogger("offbeat")
@@ -38,6 +40,27 @@ def claim_run_folder(launch: LaunchSettings) -> Path:
     except OSError as error:
         raise StorageError(f"--out: {folder} cannot be written ({error.strerror})") from None
     return own
+
+
+def is_finished(folder: Path) -> bool:
+    """Return whether a run folder has the summary of a finished run."""
+    with suppress(FileNotFoundError, ValueError):  # a kill may have cut it off
+        return bool(json.loads((folder / "summary.json").read_bytes()).get("reason") == "finished")
+    return False
+
+
+def make_finished_error(folder: Path) -> ConfigError:
+    """Return the error for a start that would replace a finished run's files."""
+    return ConfigError(
+        f"--out: the run in {folder} is finished, and a new start would replace its files. Use "
+        "another folder, or remove this one."
+    )
+
+
+def check_not_finished(folder: Path) -> None:
+    """Raise ConfigError if a run folder has a finished run."""
+    if is_finished(folder):
+        raise make_finished_error(folder)
 
 
 def _claim_folder(folder: Path, name: str) -> str:

@@ -15,6 +15,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from types import FrameType
 
@@ -42,7 +43,9 @@ from offbeat.runtime.forking.programs import (
     spawn_program,
 )
 from offbeat.runtime.launch import early_variables
-from offbeat.runtime.launch.run_folder import claim_run_folder
+from offbeat.runtime.launch.copies.finished import watching_files
+from offbeat.runtime.launch.rank_group import RankGroup
+from offbeat.runtime.launch.run_folder import check_not_finished, claim_run_folder
 from offbeat.runtime.launch.start_method import PRELOADED, StartMethod
 
 log = logging.getLogger("offbeat")
@@ -85,6 +88,8 @@ class Supervisor:
         self._start_method = start_method
         self._children: list[Process] = []
         self._is_stopping = False
+        self._ranks = None if launch.kind.keeps_state else RankGroup(launch.grace_s)
+        self._exit_file = os.environ.pop(EXIT_FILE_VARIABLE, "")
 
     def run(self) -> int:
         """Return the exit code, once the script has finished, was stopped, or cannot succeed."""
@@ -96,10 +101,9 @@ class Supervisor:
             if not sys.flags.safe_path:  # under ``python -m offbeat``, it is the user's folder
                 del sys.path[0]
             preload_modules(PRELOADED)
-        exit_file = os.environ.pop(EXIT_FILE_VARIABLE, "")
         code = self._run_in_scratch()
-        if exit_file and code in (0, INTERRUPTED):  # keep.sh writes it too, unless it was killed
-            write_line(Path(exit_file), code)
+        if self._exit_file and code in (0, INTERRUPTED):  # keep.sh does too, unless it was killed
+            write_line(Path(self._exit_file), code)
         return code
 
     def _run_in_scratch(self) -> int:
@@ -107,13 +111,15 @@ class Supervisor:
             return self._run_until_done(Path(self._launch.scratch))
         if self._launch.folder:
             self._launch = replace(self._launch, folder=str(claim_run_folder(self._launch)))
+            if self._ranks is not None and self._launch.timing is None:
+                check_not_finished(Path(self._launch.folder))
         with open_temp_folder() as scratch:
             self._launch = replace(self._launch, scratch=str(scratch))
             return self._run_until_done(scratch)
 
     def _run_until_done(self, scratch: Path) -> int:
-        if not self._launch.kind.keeps_state:
-            return self._run_like_torchrun(scratch)
+        if self._ranks is not None:
+            return self._run_like_torchrun(scratch, self._ranks)
         restarts = failures = batches = 0
         is_new_main = False
         furthest = 0, -1  # the stage and the step of a finished batch
@@ -153,17 +159,20 @@ class Supervisor:
             log.warning("the script has ended with %s, and is started again", why)
             restarts += 1
 
-    def _run_like_torchrun(self, scratch: Path) -> int:
+    def _run_like_torchrun(self, scratch: Path, ranks: RankGroup) -> int:
         """Count every restart. A failure ends all machines, so they all restart equally often."""
         for restarts in itertools.count():
             (scratch / ATTEMPT).unlink(missing_ok=True)  # no model outlasts a restart
-            code = self._run_once(restarts)
-            if self._is_stopping:
+            with watching_files(self._launch, ranks) as files:
+                code = self._run_once(restarts)
+                files.is_disk_full = bool(code and self._find_full_folder())
+            if self._is_stopping and not ranks.has_failed:
                 return INTERRUPTED
             is_success, code = code == 0, self._correct_code(code)
-            if is_success or code in FINAL_CODES:
+            is_final = read_line(scratch / FINAL_CODE, int) in FINAL_CODES
+            if is_success or is_final or ranks.is_interrupted:
                 break
-            if restarts == self._max_restarts:
+            if restarts == self._max_restarts or self._is_stopping:
                 log.error("the script has ended with %s", describe_exit(code))
                 return max(code, 1)
             log.warning("the script has ended with %s, and all ranks restart", describe_exit(code))
@@ -195,11 +204,25 @@ class Supervisor:
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
         is_impatient = self._is_stopping and number == signal.SIGINT
         self._is_stopping = True
+        if self._ranks is not None:
+            self._ranks.stop(
+                -system.KILLED_CODE if is_impatient else self._read_stop_request(number)
+            )
+            return
         for child in self._children:
             if is_impatient:
                 child.kill()
             else:
                 child.terminate()
+
+    def _read_stop_request(self, number: int) -> int:
+        """Return the signal that is meant. keep.sh can only pass on SIGTERM."""
+        if self._exit_file:
+            with suppress(OSError, KeyError):  # the signal has not come from launch.sh
+                return signal.Signals[
+                    Path(self._exit_file).with_suffix(".stop").read_text().strip()
+                ]
+        return number
 
     def _run_once(self, restarts: int) -> int:
         """Run the script to its end. A start that only finds its early variables does not count."""
@@ -213,6 +236,8 @@ class Supervisor:
         try:
             # The script can then overwrite it even if the disk fills up.
             write_line(Path(self._launch.scratch, FINAL_CODE), 0)
+            if self._ranks is not None:
+                self._ranks.prepare(Path(self._launch.scratch), self._children)
         except StorageError as error:
             log.error("%s. Free some space, or set TMPDIR to another disk.", error)
             return StorageError.exit_code
@@ -220,6 +245,8 @@ class Supervisor:
             self._start_children(restarts)
             if self._is_stopping:  # the signal came before they were there
                 return INTERRUPTED
+            if self._ranks is not None:
+                return self._ranks.wait()
             while True:
                 codes = [child.poll() for child in self._children]
                 failed = [code for code in codes if code and code != INTERRUPTED]
@@ -257,4 +284,9 @@ class Supervisor:
                 own = variables | self._launch.describe_process(rank)
                 own = early_variables.add_to_environment(own, Path(self._launch.scratch), rank)
                 descriptors = STANDARD_STREAMS if rank else {**STANDARD_STREAMS, store: store}
-                self._children.append(start(Program(RUNNER, arguments, own), descriptors))
+                # A terminal's Ctrl-C must reach it only once, through the supervisor.
+                is_apart = self._ranks is not None and not (
+                    self._launch.has_driver or self._exit_file
+                )
+                program = Program(RUNNER, arguments, own, has_own_session=is_apart)
+                self._children.append(start(program, descriptors))

@@ -27,7 +27,7 @@ from offbeat.runtime.distributed.peers.launch_settings import (
     TimingSettings,
 )
 from offbeat.runtime.launch.supervisor import INTERRUPTED, Supervisor
-from offbeat.runtime.launch.timing_guards import remove_made_folders
+from offbeat.runtime.launch.write_guard import remove_made_folders
 from offbeat.runtime.network.hosts import Hosts
 
 LOCAL_METHOD = "async-diloco"  # between its rounds, a step is that of the script's optimiser

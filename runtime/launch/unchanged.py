@@ -9,6 +9,7 @@ import atexit
 import inspect
 import itertools
 import os
+import signal
 import socket
 import sys
 import zlib
@@ -17,6 +18,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
 from pathlib import Path
+from types import FrameType
 from typing import Any
 
 import torch
@@ -28,6 +30,7 @@ from offbeat.core.logs import log
 from offbeat.runtime.distributed.peers.disk.attempts import (
     FINAL_CODE,
     INTERRUPTED,
+    STOP_SIGNAL,
     read_line,
     write_line,
 )
@@ -41,14 +44,21 @@ from offbeat.runtime.distributed.peers.group.parcels import (
 from offbeat.runtime.distributed.peers.group.process_group import BACKEND, LinkGroup
 from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings
 from offbeat.runtime.distributed.reporting.journal import Joined, journal
-from offbeat.runtime.distributed.torch_internals import replace_process_groups, wrap_attribute
+from offbeat.runtime.distributed.torch_internals import (
+    ignore_object_sizes,
+    replace_process_groups,
+    wrap_attribute,
+)
+from offbeat.runtime.launch.copies.exchange import exchange_files
+from offbeat.runtime.launch.copies.finished import note_interruption
 from offbeat.runtime.launch.script_log import log_failure
 from offbeat.runtime.network.transport.keys import loopback
 from offbeat.runtime.run.printed_metrics import MetricReader
 from offbeat.runtime.unchanged.patch import get_script, take_over
 from offbeat.runtime.unchanged.records import ScriptRecords
 
-COURIER_KEY, MASTER_KEY = "offbeat/courier", "offbeat/master"  # in the machine's store
+# In the machine's store:
+COURIER_KEY, MASTER_KEY, FILES_KEY = "offbeat/courier", "offbeat/master", "offbeat/files"
 WAIT = timedelta(days=1)  # for the machine's first process, which has its own limit
 
 
@@ -72,10 +82,14 @@ class UnchangedProcess:
         if launch.has_driver:
             journal.open(Path(launch.scratch), launch.process_index)
         atexit.register(self._finish)  # first, so that it follows the script's own handlers
-        self._records = (
-            ScriptRecords(launch) if launch.is_ported_ddp else take_over(launch).takeover.records
-        )
+        self._supervision = None
+        if launch.is_ported_ddp:
+            self._records = ScriptRecords(launch)
+        else:
+            script = take_over(launch)
+            self._records, self._supervision = script.takeover.records, script.supervision
         self._patch_torch()
+        signal.signal(signal.SIGINT, self._on_interrupt)
         if launch.metric and not self._rank:
             self._reader = MetricReader(launch.metric, self._records.add_evaluation)
             self._reader.watch_streams()
@@ -89,10 +103,29 @@ class UnchangedProcess:
         if not launch.uses_own_backend:
             own = range(launch.first_rank, launch.first_rank + launch.processes[launch.index])
             replace_process_groups(BACKEND, self._make_group, lambda ranks: bool({*ranks} - {*own}))
+        if not launch.needs_all_machines:  # a lost rank's size may go with a copy of other bytes
+            ignore_object_sizes()
         if launch.maps_devices:
             from offbeat.runtime.launch.devices import map_devices
 
             map_devices(int(os.environ["LOCAL_WORLD_SIZE"]), announces=not self._rank)
+
+    def _on_interrupt(self, number: int, frame: FrameType | None) -> None:
+        """Handle Ctrl-C for a script that has no handler of its own for it."""
+        if callable(signal.getsignal(signal.SIGTERM)):  # that one probably saves
+            signal.raise_signal(signal.SIGTERM)
+            return
+        if self._supervision is not None:
+            get_script().is_abandoned = True
+        note_interruption(self._launch)
+        raise KeyboardInterrupt
+
+    def _receive_files(self) -> None:
+        """Let all hosts have the files that an earlier attempt has written on any of them."""
+        if self._is_leader:
+            self._store.set(FILES_KEY, "found" if exchange_files(self._launch) else "")
+        if self._store.get(FILES_KEY) and self._supervision is not None:
+            self._supervision.is_repeat = True
 
     def _refuse_own_launcher(self, start: Callable[..., Any], *given: Any, **named: Any) -> Any:
         if self._courier is None:
@@ -117,6 +150,8 @@ class UnchangedProcess:
                 )
         if self._courier is None:
             self._courier = self._lead_machine() if self._is_leader else self._follow_leader()
+            if self._supervision is not None:
+                self._supervision.courier = self._courier
         store: dist.Store = self._store.clone() if hasattr(self._store, "clone") else self._store
         if self._launch.uses_own_backend:
             store = self._connect_to_master()
@@ -126,7 +161,9 @@ class UnchangedProcess:
     def _lead_machine(self) -> Courier:
         launch = self._launch
         greeting = self._open_master() if launch.uses_own_backend and not launch.index else ""
-        self._links = links = run_links.RunLinks(launch, greeting)
+        self._links = links = run_links.RunLinks(launch, run_links.Greeting(greeting))
+        if self._supervision is not None and launch.timing is None:
+            links.ending.save_state = self._supervision.last_state.save
         run_links.opened.append(links)
         courier = LeadingCourier(launch, links)
         journal.wait_for_start()
@@ -178,6 +215,8 @@ class UnchangedProcess:
     def running(self) -> Iterator[None]:
         """Return the context of the script. If that fails, it ends all ranks."""
         try:
+            if self._launch.copy:
+                self._receive_files()
             try:
                 yield
             except SystemExit as error:
@@ -185,18 +224,28 @@ class UnchangedProcess:
                     raise
             self._end_training()
         except BaseException as error:
-            self._has_failed = True
-            why = str(error) if isinstance(error, OffbeatError) else repr(error)
-            if self._links is not None:
-                if self._launch.uses_own_backend and isinstance(error, RuntimeError):
-                    self._links.wait_for_cause()  # gloo's and NCCL's errors name no machine
-                self._links.announce_failure(getattr(error, "exit_code", 1), why)
+            self._fail(error)
             raise
+
+    def _fail(self, error: BaseException) -> None:
+        self._has_failed, links = True, self._links
+        if links is None:
+            return
+        if self._launch.uses_own_backend and isinstance(error, RuntimeError):
+            links.wait_for_cause()  # gloo's and NCCL's errors name no machine
+        if links.losses.suspected and isinstance(error, Exception):  # it may lack rank 0's file
+            links.ending.save_state(lambda: None)
+        why = str(error) if isinstance(error, OffbeatError) else repr(error)
+        links.announce_failure(getattr(error, "exit_code", 1), why)
 
     def _end_training(self) -> None:
         if self._launch.is_ported_ddp:
             return
         script = get_script()
+        if script.is_abandoned:  # it has caught the KeyboardInterrupt
+            self._fail(KeyboardInterrupt())
+            sys.last_value = KeyboardInterrupt()  # exit handlers must not wait for other machines
+            return
         if script.has_backward and not journal.has_trained and not script.takeover.is_ddp:
             raise ConfigError(
                 "--ddp: the script has trained without DistributedDataParallel, so nothing was "
@@ -209,15 +258,25 @@ class UnchangedProcess:
             return
         if self._courier is not None and not (self._has_failed and self._is_leader):
             self._courier.close()
+        scratch = Path(self._launch.scratch)
         problem = None if self._has_failed else self._find_metric_problem()
-        is_stopped = read_line(Path(self._launch.scratch, FINAL_CODE), int) == INTERRUPTED
-        self._records.close(is_finished=not (self._has_failed or is_stopped))
-        if self._links is not None:
-            self._links.close()
+        is_finished = not (self._has_failed or read_line(scratch / STOP_SIGNAL, int))
+        is_finished &= read_line(scratch / FINAL_CODE, int) != INTERRUPTED
+        try:
+            if (links := self._links) is not None:
+                links.wait_for_others()
+                is_finished &= not links.ending.has_begun
+                if is_finished and 0 in links.losses.suspected:  # which usually saves the model
+                    links.ending.save_state(lambda: None)
+            losses = {} if self._supervision is None else self._supervision.summarize_losses()
+            self._records.close(is_finished, losses)
+        finally:
+            if self._links is not None:
+                self._links.close()
         if problem is not None:
             log_failure(problem)
             sys.stderr.write(f"offbeat: {problem}\n")
-            write_line(Path(self._launch.scratch, FINAL_CODE), problem.exit_code)
+            write_line(scratch / FINAL_CODE, problem.exit_code)
 
     def _find_metric_problem(self) -> ConfigError | None:
         try:

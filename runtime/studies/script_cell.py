@@ -22,8 +22,8 @@ from offbeat.runtime.distributed.variables import STOP_AFTER_S
 from offbeat.runtime.emulation.fleets import needs_emulation, parse_fleet
 from offbeat.runtime.experiment import files
 from offbeat.runtime.experiment.loading import read_toml
+from offbeat.runtime.launch.copies.mirror import FILES
 from offbeat.runtime.launch.fleet.folder import FINISHED
-from offbeat.runtime.launch.fleet.plan import FILES
 from offbeat.runtime.launch.project_view import ProjectView
 from offbeat.runtime.launch.script_log import LOG_VARIABLE, LogEntry, ScriptFailed, read_script_log
 from offbeat.runtime.run.lock import RunLock

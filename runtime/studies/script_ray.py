@@ -14,9 +14,9 @@ from offbeat.core.logs import log
 from offbeat.core.temp_folders import open_temp_folder
 from offbeat.runtime.emulation.fleets import parse_fleet
 from offbeat.runtime.engines.ray.start import load, start
+from offbeat.runtime.launch.copies.mirror import FILES
 from offbeat.runtime.launch.fleet import shipping
 from offbeat.runtime.launch.fleet.memory import SCRIPT_BYTES
-from offbeat.runtime.launch.fleet.plan import FILES
 from offbeat.runtime.launch.method_options import list_method_files
 from offbeat.runtime.launch.script_log import read_version
 from offbeat.runtime.studies import pool

@@ -13,17 +13,22 @@ from offbeat.runtime.distributed.comm.collectives import read_calls
 from offbeat.runtime.distributed.torch_internals import call_after_backward, list_tensors
 from offbeat.runtime.emulation.batches import BatchPacer
 from offbeat.runtime.unchanged.epochs import EpochEnds
-from offbeat.runtime.unchanged.loaders import LoaderWatch
-from offbeat.runtime.unchanged.loss_weights import LossWeights
+from offbeat.runtime.unchanged.loaders import LoaderPass, LoaderWatch
+from offbeat.runtime.unchanged.loss_graph import LossGraph
+from offbeat.runtime.unchanged.loss_weights import LossWeights, Sample, is_summed, take_sample
+from offbeat.runtime.unchanged.lost_samples import LostSamples
 from offbeat.runtime.unchanged.resize_checks import find_resize_obstacle, make_resize_refusal
 from offbeat.runtime.unchanged.resizing import BatchResizer
-from offbeat.runtime.unchanged.script_calls import ScriptCalls, wait_for_gpu
+from offbeat.runtime.unchanged.script_calls import FOLLOWED_STEPS, ScriptCalls, wait_for_gpu
 from offbeat.runtime.unchanged.training import Training
+
+SHAPED = "the script passes a collective call a tensor that is as long as its batch"
 
 
 class ScriptBatches:
     """Follows the batches of a script. With a ``resizer``, it also balances them.
 
+    With ``lost_samples``, they grow by those of lost ranks.
     ``on_call`` is called before each of its collective calls, with whether all ranks make that.
 
     Attributes:
@@ -31,17 +36,25 @@ class ScriptBatches:
         count: The number of batches in the current step.
     """
 
-    def __init__(self, resizer: BatchResizer | None, on_call: Callable[[bool], None]) -> None:
+    def __init__(
+        self,
+        resizer: BatchResizer | None,
+        lost_samples: LostSamples | None,
+        on_call: Callable[[bool], None],
+    ) -> None:
         self._resizer = resizer
+        self._lost_samples = lost_samples
         self.loaders = LoaderWatch()
-        if resizer is not None:
-            self.loaders.on_pass = resizer.begin_pass
+        self.loaders.on_pass = self._begin_pass
         self._loss = LossWeights()
-        self._calls = ScriptCalls(resizer is not None, self._note_wait)
+        self._first_sample: Sample | None = None  # of the loss, if a batch may grow after a loss
+        self._is_summed: bool | None = None
+        self._seen_size: int | None = None
+        self._calls = ScriptCalls(resizer is not None, lost_samples is not None, self._note_wait)
         self._calls.on_call = on_call
         read_calls(self._calls.reading)
         self.count = 0
-        self._is_first_step = True
+        self._steps = 0
         self._pacer: BatchPacer | None = None
         self._began_s = self._computed_s = 0.0  # of the current batch, without its waits
         self._fetches = 0  # of all loaders, when that batch got its size
@@ -60,9 +73,17 @@ class ScriptBatches:
         obstacle = find_resize_obstacle(self.loaders, model)
         return obstacle or self._calls.obstacle or self._loss.obstacle
 
+    def _begin_pass(self, new: LoaderPass) -> None:
+        for part in self._lost_samples, self._resizer:
+            if part is not None:
+                part.begin_pass(new)
+
     def begin_step(self, model: nn.Module) -> None:
         """Note that a step of that ``model`` begins."""
         self._calls.begin_step(model)
+        if self._lost_samples is not None and 0 < self._steps <= FOLLOWED_STEPS:
+            shape = SHAPED if self._calls.has_batch_shape else ""
+            self._lost_samples.obstacle = self.find_obstacle(model) or shape
         self.count = 0
 
     def begin_batch(self, training: Training, seen_size: int | None) -> None:
@@ -89,8 +110,9 @@ class ScriptBatches:
 
     def _use_batch(self, seen_size: int | None) -> None:
         self.loaders.use_batch(seen_size)
+        self._seen_size = seen_size
         self._fetches, current = self.loaders.fetches, self.loaders.training
-        if current is not None and self._is_first_step:
+        if current is not None and not self._steps:
             self._calls.first_size = current.batch_size
         self._share_size()
 
@@ -110,10 +132,10 @@ class ScriptBatches:
     @contextmanager
     def going_backward(self, roots: list[Tensor], given: Any, ends_batch: bool) -> Iterator[Any]:
         """Return the context of a backward pass, which yields its new ``given`` gradients."""
-        if self._is_first_step:
+        if not self._steps:
             self._loss.inspect(roots)
         with ExitStack() as stack:
-            gradients = self._weigh_loss(roots, given, stack)
+            gradients = self._weigh_loss(roots, self._undo_growth(roots, given), stack)
             if ends_batch and roots and roots[0].requires_grad:
                 # This callback is the first in the queue, so it comes before any wait for a mean.
                 stack.enter_context(
@@ -121,8 +143,26 @@ class ScriptBatches:
                 )
             self._computed_s = math.inf
             yield gradients
+        if ends_batch and self._lost_samples is not None:
+            self._lost_samples.count_batch(self.loaders.training, self._seen_size)
         if self._resizer is not None:
             self._resizer.add_wait(max(clock.read_s() - self._computed_s, 0.0))
+
+    def _undo_growth(self, roots: list[Tensor], given: Any) -> Any:
+        """Return the gradients for a batch with lost ranks' samples. A sum has grown with it."""
+        current = self.loaders.training
+        if self._lost_samples is None or current is None or (size := current.size) is None:
+            return given
+        if self._first_sample is not None and not size.further:
+            return given
+        gradients = list_tensors(given) or [torch.ones_like(root) for root in roots]
+        if self._first_sample is None:
+            self._first_sample = take_sample(LossGraph(roots, gradients), size.samples)
+        elif self._is_summed is None and size.samples != self._first_sample.size:
+            sample = take_sample(LossGraph(roots, gradients), size.samples)
+            self._is_summed = is_summed(self._first_sample, sample)
+        share = 1 - size.further / size.given
+        return [share * gradient for gradient in gradients] if self._is_summed else given
 
     def _weigh_loss(self, roots: list[Tensor], given: Any, stack: ExitStack) -> Any:
         """Return the gradients of the ``roots``. The ``stack`` holds the hooks that they need."""
@@ -162,7 +202,7 @@ class ScriptBatches:
 
     def end_step(self, ends_epoch: bool) -> None:
         """Plan the next batches, if that is due. All ranks must call this."""
-        self._is_first_step = False
+        self._steps += 1
         self._calls.end_step()
         if self._resizer is None:
             return

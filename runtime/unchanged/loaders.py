@@ -22,10 +22,14 @@ Indices = list[Any]
 
 
 class BatchSize(NamedTuple):
-    """The ``samples`` of a batch, and those that the script's sampler has ``given`` it."""
+    """The ``samples`` of a batch, and those that it is ``given`` without a balance.
+
+    Both include the ``further`` ones, which are those of lost ranks.
+    """
 
     samples: int
     given: int
+    further: int = 0
 
 
 class IndexQueue:
@@ -36,6 +40,9 @@ class IndexQueue:
         position: The number of batches that the loader has drawn.
         planned: The batches that take the place of the sampler's, by position.
         sizes: Those of the batches that are drawn, by position.
+        first: The sampler's first batch, once that is drawn.
+        is_plan_valid: Returns whether all ranks for which ``planned`` was made still take part.
+        list_further: Gets the size of the next batch, and returns what to add to it.
     """
 
     def __init__(self, batches: Iterator[Indices]) -> None:
@@ -45,6 +52,18 @@ class IndexQueue:
         self.position = 0
         self.planned: dict[int, Indices] = {}
         self.sizes: list[BatchSize] = []
+        self.first: Indices = []
+        self.is_plan_valid: Callable[[], bool] = lambda: True
+        self.list_further: Callable[[int], Indices] = lambda size: []
+
+    def call_before_first(self, function: Callable[[], None]) -> None:
+        """Call a ``function`` just before the sampler draws its first batch."""
+
+        def iterate(batches: Iterator[Indices]) -> Iterator[Indices]:
+            function()
+            yield from batches
+
+        self._batches = iterate(self._batches)
 
     def __iter__(self) -> "IndexQueue":
         return self
@@ -52,9 +71,15 @@ class IndexQueue:
     def __next__(self) -> Indices:
         with self.lock:
             own = self._ahead.popleft() if self._ahead else next(self._batches)
+            if not self.position:
+                self.first = own
+            if not self.is_plan_valid():
+                self.planned.clear()
             batch = self.planned.pop(self.position, own)
+            if further := self.list_further(len(batch)):
+                batch = [*batch, *further]
             self.position += 1
-            self.sizes.append(BatchSize(len(batch), len(own)))
+            self.sizes.append(BatchSize(len(batch), len(own) + len(further), len(further)))
             return batch
 
     def peek(self, count: int) -> list[Indices]:
@@ -125,6 +150,7 @@ class LoaderWatch:
 
     Attributes:
         training: The pass from which the last training batch has come.
+        latest: The pass that has returned the last batch, unless that was for an evaluation.
         fetches: The number of batches that all loaders have returned.
         on_pass: Is called with each new pass that has ``indices``, before it draws any.
         on_end: Is called when the script has come to the end of the training's pass.
@@ -132,7 +158,7 @@ class LoaderWatch:
 
     def __init__(self) -> None:
         self._passes: weakref.WeakKeyDictionary[object, LoaderPass] = weakref.WeakKeyDictionary()
-        self._latest: LoaderPass | None = None  # that has returned a batch
+        self.latest: LoaderPass | None = None
         self.training: LoaderPass | None = None
         self.fetches = 0
         self.on_pass: Callable[[LoaderPass], None] = lambda new: None
@@ -165,18 +191,18 @@ class LoaderWatch:
             own.is_prefetched |= threading.current_thread() is not threading.main_thread()
             self.fetches += 1
             own.fetch_s = time.monotonic() - began_s
-            self._latest = own
+            self.latest = own
         return batch
 
     def note_evaluation(self) -> None:
         """Note that the latest batch is for an evaluation, unless its loader is known to train."""
-        latest, training = self._latest, self.training
+        latest, training = self.latest, self.training
         if latest is not None and (training is None or latest.loader is not training.loader):
-            self._latest = None
+            self.latest = None
 
     def use_batch(self, seen_size: int | None) -> None:
         """Count a training batch. See ``LoaderPass.use_batch``."""
-        latest = self._latest
+        latest = self.latest
         if latest is not None and latest.used < latest.fetched and not self._has_next_batch(latest):
             self.training = latest
         if self.training is not None:

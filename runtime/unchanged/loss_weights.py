@@ -19,6 +19,7 @@ from typing import NamedTuple, NoReturn
 import torch
 from torch import Tensor
 
+from offbeat.core.errors import ConfigError
 from offbeat.runtime.unchanged.epochs import gather_from_all
 from offbeat.runtime.unchanged.loaders import BatchSize
 from offbeat.runtime.unchanged.loss_graph import COMPILED, Edge, Leaf, LossGraph, Path, Point
@@ -59,6 +60,22 @@ class Verdict(NamedTuple):
     kinds: set[Kind]
     fitting: set[Kind]
     is_seen: bool = True
+
+
+def take_sample(graph: LossGraph, size: int) -> Sample:
+    """Return what the ``graph`` of a batch of that ``size`` shows."""
+    hidden = {leaf.path for leaf in graph.leaves if leaf.is_hidden}
+    return Sample(size, graph.points, graph.count_entries_below(), hidden, graph.precision)
+
+
+def is_summed(first: Sample, second: Sample) -> bool:
+    """Return whether a loss is a sum over the samples, given two batches of different sizes."""
+    paths = (first.entries_below.keys() & second.entries_below.keys()) - first.hidden
+    try:
+        kinds = [_judge(path, [first, second]).kinds for path in paths]
+    except ConfigError:  # it compares the samples with each other
+        return False
+    return {Kind.SUM} in kinds and all(one in ({Kind.SUM}, {Kind.NONE}) for one in kinds)
 
 
 def describe_hidden_loss(graph: LossGraph) -> str:
@@ -165,9 +182,7 @@ class LossWeights:
 
     def _compare(self, graph: LossGraph, size: int) -> dict[Path, Kind]:
         """Record the kinds that all ranks' graphs show, and return those for this batch alone."""
-        hidden = {leaf.path for leaf in graph.leaves if leaf.is_hidden}
-        own = Sample(size, graph.points, graph.count_entries_below(), hidden, graph.precision)
-        samples, guesses = gather_from_all(own), {}
+        samples, guesses = gather_from_all(take_sample(graph, size)), {}
         if len({sample.size for sample in samples}) == 1:
             return {}
         self._has_compared = True

@@ -16,7 +16,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-from offbeat.algorithms.base import ALGORITHMS
+from offbeat.algorithms.base import ALGORITHMS, is_torch_ddp
 from offbeat.algorithms.gossip import Gossip
 from offbeat.algorithms.server import Algorithm
 from offbeat.core.errors import ConfigError
@@ -42,6 +42,7 @@ from offbeat.runtime.experiment.unchanged import check_method, parse_balance
 from offbeat.runtime.unchanged.loss_graph import IS_LOSS_SCALE
 from offbeat.runtime.unchanged.records import ScriptRecords
 from offbeat.runtime.unchanged.script import UnchangedScript
+from offbeat.runtime.unchanged.supervision import Supervision
 from offbeat.runtime.unchanged.takeover import Takeover
 from offbeat.runtime.unchanged.training import Choice
 from offbeat.topologies.convert import TopologyLike
@@ -126,8 +127,15 @@ def take_over(
         if _scripts[0].takeover.choice == choice:  # as in a function that runs once for each fold
             return _scripts[0]
         raise ConfigError("patch_ddp(): a model is wrapped already. Call it once, before that.")
-    records = _scripts[0].takeover.records if _scripts else ScriptRecords(launch)
-    _scripts[:] = [UnchangedScript(Takeover(choice, records))]
+    if launch is not None and not launch.needs_all_machines and is_torch_ddp(method):
+        raise ConfigError(
+            "--min-replicas: ddp is PyTorch's own, which needs all ranks. Use allreduce."
+        )
+    if _scripts:
+        records, supervision = _scripts[0].takeover.records, _scripts[0].supervision
+    else:
+        records, supervision = ScriptRecords(launch), Supervision(launch) if launch else None
+    _scripts[:] = [UnchangedScript(Takeover(choice, records), supervision)]
     _patch_torch()
     for one in gc.get_objects():
         if issubclass(type(one), Optimizer) and hasattr(one, "_zero_grad_profile_name"):

@@ -74,9 +74,9 @@ class ScriptRecords:
         if self._writer is not None:
             self._writer.note_evaluation(step)
 
-    def close(self, is_finished: bool) -> None:
-        """Complete the records."""
-        details = self.details | {"collectives": list_collectives()}
+    def close(self, is_finished: bool, losses: Mapping[str, object]) -> None:
+        """Complete the records, with the summary's keys on ``losses``."""
+        details = {**self.details, "collectives": list_collectives(), **losses}
         journal.note(Summarized, details)
         if self._writer is not None:
             self._writer.run_log.details = details

@@ -7,7 +7,7 @@ has DDP's samples. ``loss_weights.py`` makes their gradient DDP's.
 
 import math
 import sys
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from copy import copy
 from itertools import islice
 from types import TracebackType
@@ -41,12 +41,14 @@ class Offer(NamedTuple):
     """What a rank tells the others for a plan.
 
     Attributes:
+        rank: The sender. A lost rank's place has a copy of another's offer.
         seconds: Its time for a sample.
         error: The relative standard error of that time.
         waiting_share: The share of its time in which it has waited for others.
         position: That of the first of its next ``batches``.
     """
 
+    rank: int
     seconds: float
     error: float
     waiting_share: float
@@ -57,13 +59,18 @@ class Offer(NamedTuple):
 class BatchResizer:
     """Plans the sizes of this rank's batches, which grow by at most the factor ``max_growth``.
 
-    A ``max_batch`` other than 0 is this rank's limit in place of that factor.
+    A ``max_batch`` other than 0 is this rank's limit in place of that factor. ``read_lost`` returns
+    the ranks without which the run goes on.
 
     Attributes:
         has_resized: Whether any rank has had, or is about to have, a batch of another size.
     """
 
-    def __init__(self, max_growth: float, max_batch: int) -> None:
+    def __init__(
+        self, max_growth: float, max_batch: int, read_lost: Callable[[], frozenset[int]] = frozenset
+    ) -> None:
+        self._read_lost = read_lost
+        self._ranks: list[int] = []  # of the last plan, to which the other lists belong
         self._max_batch = max_batch
         self._max_batches: list[int] = []  # of all ranks
         self._max_growth = max_growth
@@ -103,8 +110,7 @@ class BatchResizer:
         if self._is_training_at_start and self._began_training == {True}:
             ahead = loader.num_workers * (loader.prefetch_factor or 0) + 1
             count = self._round_to_steps(ahead) + self._step_batches
-            ranks = range(dist.get_world_size())
-            self._plan(new, 0, [_list_batches(batches, rank, count) for rank in ranks])
+            self._plan(new, 0, [_list_batches(batches, rank, count) for rank in self._ranks])
 
     def check_pass(self, epochs: EpochEnds, obstacle: str, model: nn.Module) -> None:
         """Raise ConfigError on all ranks, unless the pass that they agree on can be resized."""
@@ -144,8 +150,12 @@ class BatchResizer:
                 count = min(count, (current.length or 0) - KEPT_BATCHES - queue.position)
             upcoming = queue.peek(max(count, 0))[skipped:]
             share = self._waited_s / (clock.read_s() - self._began_s or 1)
-            offers = gather_from_all(Offer(seconds, error, share, start, upcoming))
-            self._seconds, self._errors = np.array([offer[:2] for offer in offers]).T
+            own = Offer(dist.get_rank(), seconds, error, share, start, upcoming)
+            offers = [one for rank, one in enumerate(gather_from_all(own)) if one.rank == rank]
+            if (ranks := [offer.rank for offer in offers]) != self._ranks:
+                self._ranks, self._sizes = ranks, []
+                queue.planned.clear()
+            self._seconds, self._errors = np.array([(one.seconds, one.error) for one in offers]).T
             self._sizes = self._divide(current.batch_size or 1, self._sizes)
             if _shows_all_ranks(current.loader.batch_sampler):  # for ``begin_pass``, at the latest
                 self.has_resized |= len(set(self._sizes)) > 1
@@ -156,13 +166,18 @@ class BatchResizer:
         self._explain_waits([offer.waiting_share for offer in offers], current.batch_size or 1)
         return True
 
+    @property
+    def _place(self) -> int:
+        return self._ranks.index(dist.get_rank())
+
     def _round_to_steps(self, batches: int) -> int:
         return math.ceil(batches / self._step_batches) * self._step_batches
 
     def _plan(self, current: LoaderPass, first: int, by_rank: Iterable[list[Indices]]) -> None:
         """Take this rank's part of all ranks' batches from the position ``first`` on."""
         assert current.indices is not None
-        rank = dist.get_rank()
+        ranks, rank = self._ranks, self._place
+        current.indices.is_plan_valid = lambda: self._read_lost().isdisjoint(ranks)
         for position, batches in enumerate(zip(*by_rank, strict=False), first):
             size = len(batches[0])
             if all(len(batch) == size for batch in batches):
@@ -176,7 +191,7 @@ class BatchResizer:
         """Return the ranks' sizes in place of ``size``, preferring the ``current`` ones."""
         unit = 2 if size % 2 == 0 and size > 2 else 1  # mixup needs even batches
         grown = math.floor(self._max_growth * (size // unit))
-        most = [limit // unit or grown for limit in self._max_batches]
+        most = [self._max_batches[rank] // unit or grown for rank in self._ranks]
         before = [own // unit for own in current]
         counts = divide_step(unit * self._seconds, self._errors, size // unit, before, most)
         sizes = [unit * count for count in counts]
@@ -186,22 +201,22 @@ class BatchResizer:
         return sizes
 
     def _report_sizes(self, size: int) -> None:
-        if self._sizes[dist.get_rank()] > size and not self._has_grown:
+        if self._sizes[self._place] > size and not self._has_grown:
             self._has_grown = True
             self._explain_memory_errors(size)
-        for rank, own in enumerate(self._sizes):
-            if own < size and rank not in self._named and dist.get_rank() == 0:
+        for rank, own, seconds in zip(self._ranks, self._sizes, self._seconds, strict=True):
+            if own < size and rank not in self._named and not self._place:
                 self._named.add(rank)
                 log.warning(
                     "balance: rank %d takes %.1f times as long for a sample as the fastest. Its "
                     "batches now have %d samples in place of %d, and the largest have %d.",
-                    *(rank, self._seconds[rank] / self._seconds.min(), own, size, max(self._sizes)),
+                    *(rank, seconds / self._seconds.min(), own, size, max(self._sizes)),
                 )
 
     def _explain_waits(self, shares: list[float], size: int) -> None:
         """Say once why nothing is resized, if a rank mostly waits."""
         is_idle = self._steps >= IDLE_STEPS and max(shares) > 0.5 and not self._has_planned
-        if not is_idle or self._has_explained or dist.get_rank():
+        if not is_idle or self._has_explained or self._place:
             return
         self._has_explained = True
         if min(shares) > max(shares) / 2:
@@ -213,12 +228,12 @@ class BatchResizer:
             )
         else:
             reason = (
-                f"rank {np.argmin(shares)} loses its time outside the loader, the forward pass and "
-                "the backward pass"
+                f"rank {self._ranks[np.argmin(shares)]} loses its time outside the loader, the "
+                "forward pass and the backward pass"
             )
         log.warning(
             "balance: rank %d waits for %.0f%% of the time, but no batch is resized, because %s.",
-            *(np.argmax(shares), 100 * max(shares), reason),
+            *(self._ranks[np.argmax(shares)], 100 * max(shares), reason),
         )
 
     def _explain_memory_errors(self, size: int) -> None:
@@ -231,7 +246,7 @@ class BatchResizer:
             if is_out_of_memory or "can't allocate memory" in str(error):
                 error.add_note(
                     f"offbeat: balance has raised this rank's batch from {size} to "
-                    f"{self._sizes[dist.get_rank()]} samples. Limit that with the balance "
+                    f"{self._sizes[self._place]} samples. Limit that with the balance "
                     '"batch-size(max_growth=1.2)" or with max_batch in the host file, or '
                     "accumulate smaller batches."
                 )

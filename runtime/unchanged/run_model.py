@@ -154,6 +154,15 @@ class RunModel:
             return None
         return self._replica.stepper.read_own_model(self._read_parameters)
 
+    def read_own_weights(self) -> dict[int, Tensor]:
+        """Return that part by the parameters' ids, without a message. Any thread may call this."""
+        with self._changed:
+            own, parameters = self._read_own(), self._parameters
+        if own is None:
+            return {}
+        pairs = zip(parameters.parameters(), own[1].split(parameters.sizes), strict=True)
+        return {id(p): piece.view(p.shape) for p, piece in pairs}
+
     def _read_parameters(self) -> Tensor:
         parameters = self._parameters
         if not self._swapped:

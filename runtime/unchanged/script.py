@@ -9,6 +9,7 @@ import atexit
 import math
 import os
 import sys
+import threading
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -26,9 +27,11 @@ from offbeat.runtime.distributed.model.optimizer_set import has_gradient, list_p
 from offbeat.runtime.distributed.reporting.first_step import StepSize, announce
 from offbeat.runtime.distributed.torch_internals import list_tensors
 from offbeat.runtime.emulation.batches import BatchPacer
+from offbeat.runtime.experiment.unchanged import MAX_GROWTH
 from offbeat.runtime.unchanged.batches import ScriptBatches
 from offbeat.runtime.unchanged.epochs import EpochEnds
 from offbeat.runtime.unchanged.looks import Looks
+from offbeat.runtime.unchanged.lost_samples import LostSamples
 from offbeat.runtime.unchanged.ranks.progress import Stage
 from offbeat.runtime.unchanged.resize_checks import (
     is_partition,
@@ -36,6 +39,7 @@ from offbeat.runtime.unchanged.resize_checks import (
 )
 from offbeat.runtime.unchanged.resizing import BatchResizer
 from offbeat.runtime.unchanged.stepped import SteppedTraining
+from offbeat.runtime.unchanged.supervision import Supervision
 from offbeat.runtime.unchanged.takeover import NO_WRAPPER, Takeover
 from offbeat.runtime.unchanged.training import Training
 
@@ -50,15 +54,29 @@ class Phase(Enum):
 
 
 class UnchangedScript:
-    """Receives the script's forward passes, backward passes and steps, and drives its training."""
+    """Receives the script's forward passes, backward passes and steps, and drives its training.
 
-    def __init__(self, takeover: Takeover) -> None:
-        self.takeover = takeover
-        growth, launch = takeover.choice.max_growth, takeover.launch
-        resizer = (
-            None if growth is None else BatchResizer(growth, launch.max_batch if launch else 0)
-        )
-        self._batches = ScriptBatches(resizer, self._enter_call)
+    Attributes:
+        supervision: None without ``offbeat launch``.
+        is_abandoned: Whether Ctrl-C has ended the training, on each rank at another place.
+    """
+
+    def __init__(self, takeover: Takeover, supervision: Supervision | None) -> None:
+        self.takeover, self.supervision = takeover, supervision
+        growth, resizer, lost_samples = takeover.choice.max_growth, None, None
+        if supervision is None:
+            self._step_lock = threading.RLock()
+            resizer = None if growth is None else BatchResizer(growth, 0)
+        else:
+            self._step_lock = supervision.last_state.step_lock
+            launch, read_lost = supervision.launch, supervision.read_lost_ranks
+            resizer = None if growth is None else BatchResizer(growth, launch.max_batch, read_lost)
+            if not launch.needs_all_machines:
+                lost_samples = LostSamples(read_lost, growth or MAX_GROWTH, launch.max_batch)
+            supervision.lost_samples = lost_samples
+        self._batches = ScriptBatches(resizer, lost_samples, self._enter_call)
+        self._first_step: int | None = None
+        self.is_abandoned = False
         self.loaders = self._batches.loaders
         self.loaders.on_end = self._end_loop
         self._looks: Looks | None = None
@@ -158,16 +176,20 @@ class UnchangedScript:
                 self._open_training()
             if (stepped := self._stepped) is not None:
                 stepped.wait_for_turn(self._count_steps_left())
+            if self.supervision is not None:
+                self.supervision.begin_step()
             self._training.begin_step()
-            if (
-                not self._batches.count
-            ):  # after the training's handlers, so that it runs before them
+            if not self._batches.count:  # after the training's handlers, so that it runs first
                 atexit.register(self.close_unless_failing)
         self._batches.begin_step(self._training.model)
 
     def _open_training(self) -> None:
         self._close_training()
+        if self._first_step is None:
+            self._steps = self._first_step = self._find_first_step()
         training, self._epochs = self.takeover.open_training(self._steps), EpochEnds()
+        if self.supervision is not None:
+            self.supervision.last_state.follow(training)
         if isinstance(training, SteppedTraining):
             training.take_missed_step = self._take_missed_step
             self._looks = Looks(
@@ -179,6 +201,15 @@ class UnchangedScript:
                 training.run_model.note_load,
             )
 
+    def _find_first_step(self) -> int:
+        takeover = self.takeover
+        if self.supervision is None or takeover.records.details["needs_ddp"]:
+            return 0  # its ranks may hold different parts of a model
+        if not takeover.has_wrappers:
+            return 0
+        parts = takeover.list_parts()
+        return self.supervision.find_first_step(*parts, self.loaders.latest, takeover.takes_steps)
+
     def _close_training(self) -> None:
         if self.takeover.training is None:
             return
@@ -186,6 +217,8 @@ class UnchangedScript:
             self._looks.close()
         with self._being_busy():
             self.takeover.close()
+        if self.supervision is not None:
+            self.supervision.last_state.end_training()
         self._phase, self._looks = Phase.BETWEEN_STEPS, None
         self.takeover.records.has_own_model = False
 
@@ -332,16 +365,17 @@ class UnchangedScript:
         """Let the script's optimiser step on the mean, and count that."""
         closure = given[0] if given else named.get("closure")
         if not callable(closure):
-            self._count_step(optimizer)
-            with self._being_busy():
-                return step(optimizer, *given, **named)
+            with self._step_lock:
+                self._count_step(optimizer)
+                with self._being_busy():
+                    return step(optimizer, *given, **named)
 
         def run_closure() -> Any:
             with self._being_busy(False):
                 return closure()
 
         others = {name: value for name, value in named.items() if name != "closure"}
-        with self._being_busy():
+        with self._step_lock, self._being_busy():
             loss = step(optimizer, *given[1:], closure=run_closure, **others)
         self._count_step(optimizer)
         return loss
@@ -401,7 +435,7 @@ class UnchangedScript:
         self._step_calls += 1
         current = self.loaders.training
         size = StepSize(self._batches.count, None if current is None else current.batch_size)
-        with self._being_busy(), unobserved():
+        with self._step_lock, self._being_busy(), unobserved():
             self._phase = Phase.BETWEEN_OPTIMIZERS
             self._training.note_data(is_shuffled_among_ranks(current))
             if step(optimizer, size):
@@ -420,6 +454,8 @@ class UnchangedScript:
         training, records, epochs = self._training, self.takeover.records, self._epochs
         training.model.require_backward_grad_sync = False
         self._steps += 1
+        if self.supervision is not None:
+            self.supervision.last_state.step = self._steps
         self._in_step.clear()
         self._has_eval_gradient = False
         records.has_own_model = self._stepped is not None and self._stepped.has_own_models
@@ -428,7 +464,7 @@ class UnchangedScript:
             self._looks.end_step()
         if self._batches.is_balanced and epochs.follow_step(self.loaders.training):
             self._batches.check_pass(epochs, training.model)
-        if self._steps == 1:
+        if self._steps - 1 == self._first_step:
             self._report_takeover()
         self._batches.end_step(epochs.take_end())
 
@@ -487,6 +523,8 @@ class UnchangedScript:
         """Before DDP sends rank 0's weights of a ``module``, make them the run's."""
         if self._stepped is not None and self.takeover.trains(module):
             self._close_training()
+        if self.supervision is not None and not self.supervision.read_lost_ranks():
+            self.supervision.last_state.release_model()
         self._enter_call(has_all_ranks=True)
 
     def _end_loop(self) -> None:
@@ -507,7 +545,7 @@ class UnchangedScript:
         """End the training on all ranks. A rank that fails must not wait for the others."""
         error = sys.exception() or getattr(sys, "last_value", None)
         has_failed = error is not None and not (isinstance(error, SystemExit) and not error.code)
-        if not has_failed and dist.is_initialized():
+        if not (has_failed or self.is_abandoned) and dist.is_initialized():
             self._close_training()
 
 

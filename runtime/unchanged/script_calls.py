@@ -37,18 +37,21 @@ class ScriptCalls:
 
     Args:
         is_balanced: Whether batches may be resized. Otherwise it only looks at the first step.
+        may_grow: Whether they may grow after a loss. Then it follows the first steps too.
         on_wait: Gets the seconds of each call.
 
     Attributes:
         obstacle: Why the batches cannot be resized; or "".
+        has_batch_shape: Whether a tensor of the first step was as long as the batch.
         first_size: The size of the script's batches during its first step, and otherwise None.
         size: That of this rank's last batch, once any rank's may be resized; before that None.
         on_call: Is called before each call, with whether all ranks make it.
         is_timed: Whether the script is within a batch, whose time must leave out these calls.
     """
 
-    def __init__(self, is_balanced: bool, on_wait: Callable[[float], None]) -> None:
-        self._followed_steps = FOLLOWED_STEPS * is_balanced
+    def __init__(self, is_balanced: bool, may_grow: bool, on_wait: Callable[[float], None]) -> None:
+        self._followed_steps = FOLLOWED_STEPS if is_balanced or may_grow else 0
+        self.has_batch_shape = False
         self._is_balanced = is_balanced
         self._on_wait = on_wait
         self._thread = threading.get_ident()
@@ -104,6 +107,7 @@ class ScriptCalls:
 
     def _check_shape(self, name: str, call: CollectiveCall) -> None:
         sent = call.tensors[-1]
+        self.has_batch_shape |= sent.shape[:1] == (self.first_size,)
         # A loss that is repeated for each sample may have a fixed length.
         has_features = sent.ndim > 1 or sent.dtype == torch.int64
         if "gather" in name and has_features and sent.shape[:1] == (self.first_size,):

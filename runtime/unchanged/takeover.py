@@ -262,6 +262,11 @@ class Takeover:
                 return True
         return not self.is_ddp and any(p.requires_grad for p in self._frozen)
 
+    def list_parts(self) -> tuple[list[torch.nn.Module], list[Optimizer]]:
+        """Return the modules and the optimisers that a training would have now."""
+        trained = (one for one in self._wrappers if any(p.requires_grad for p in one.parameters()))
+        return [wrapper.module for wrapper in trained], self._list_optimizers()
+
     def open_training(self, first_step: int) -> Training:
         """After ``close``, start a training for the script's present models and optimisers."""
         if self._has_trained:

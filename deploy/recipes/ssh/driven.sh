@@ -167,3 +167,64 @@ find . -name __pycache__ -prune -o -xtype f -printf '%s %Ts %P\0' | sort -z |
     tar -cf - --format=pax --dereference --hard-dereference --null --verbatim-files-from -T -
 END
 }
+{% if not plan.kind.keeps_state %}
+
+lists() {  # a line with the files that the script has finished, and one with those of other hosts
+    in_run_folder "$1" <<'END'
+printf '\noffbeat-lists\n%s\n' "$(cat "$node.finished" 2>/dev/null)"
+cat "$node.received" 2>/dev/null || true
+END
+}
+
+files() {  # an archive of the files that standard input names; it fails if one of them changes
+    {
+        cat <<'END'
+{
+set -eo pipefail
+cd "work-$node"
+printf '\noffbeat-archive\n'
+while IFS= read -r -d '' file; do [ ! -f "$file" ] || printf '%s\0' "$file"; done |
+    nice tar -cf - --format=pax --dereference --hard-dereference --null --verbatim-files-from -T -
+exit
+}
+END
+        cat
+    } | in_run_folder "$1"
+}
+
+restore() {  # unpacks the archive on standard input, for the node's next start
+    {
+        cat <<'END'
+{
+set -e
+rm -rf ".restore-$node" "$node.incoming"
+mkdir ".restore-$node"
+tar -xpf - --no-same-owner --warning=no-timestamp -C ".restore-$node"
+[ -e ".restore-$node/complete" ]
+mv ".restore-$node/work" "$node.incoming"
+rm -rf ".restore-$node"
+printf '\noffbeat-restored\n'
+exit
+}
+END
+        cat
+    } | in_run_folder "$1"
+}
+
+last_state() {  # an archive of what the node has saved after a loss since its start
+    in_run_folder "$1" <<'END'
+set -eo pipefail
+mkdir -p "run-$node"
+cd "run-$node"
+printf '\noffbeat-archive\n'
+find . -mindepth 2 -maxdepth 2 -name last_state.pt -newer "../$node.code" -print0 | tar -cf - --null -T -
+END
+}
+
+drop() {  # stops a node without which the others have finished, so that its script cannot save
+    in_run_folder "$1" <<'END'
+echo SIGKILL >"$node.stop"
+END
+    stop "$1"
+}
+{% endif %}

@@ -152,6 +152,9 @@ if [ -n "\$pid" ]; then
 fi
 {% if code %}
 echo >"$1.exit"  # while there is room
+{% if not plan.kind.keeps_state %}
+rm -f "$1.stop"
+{% endif %}
 export KEEP_EXIT_FILE="\$PWD/$1.exit"
 {% else %}
 command -v {{ plan.offbeat }} >/dev/null || { echo "$1: $(host_of "$1") has no {{ plan.offbeat }}; install offbeat there, or deploy with --offbeat PATH" >&2; exit 2; }
@@ -171,6 +174,9 @@ if [ -z "\$pid" ]; then
     echo "$1: is not running"
     exit 0
 fi
+{% if code and not plan.kind.keeps_state %}
+[ -s "$1.stop" ] || echo SIGINT >"$1.stop" || true  # what the supervisor passes on
+{% endif %}
 kill -TERM "\$pid"
 for ((left = $stop_s * 10; left > 0; left--)); do
     if [ ! -e "/proc/\$pid/cwd" ]; then  # a zombie has none
@@ -252,6 +258,9 @@ done
 case $command in
 {% if code %}
     state | follow | listing | update | records | outputs | saved) "$command" "$1" ;;
+{% if not plan.kind.keeps_state %}
+    lists | files | restore | last_state | drop) "$command" "$1" ;;
+{% endif %}
 {% elif plan.keyed %}
     keys) "$command" ;;
 {% endif %}

@@ -53,6 +53,7 @@ class _ThreadState(threading.local):
 _thread = _ThreadState()
 _calling_threads: set[int] = set()  # those that have made a collective call on the default group
 _readers: list[Reader] = []  # at most one
+_editors: list[Callable[[list[torch.Tensor]], None]] = []
 
 
 def observe(observer: Observer) -> None:
@@ -70,6 +71,12 @@ def read_calls(reader: Reader) -> None:
     """Make each collective call of the script within the context that ``reader`` returns."""
     _wrap_collectives()
     _readers[:] = [reader]
+
+
+def edit_calls(edit: Callable[[list[torch.Tensor]], None]) -> None:
+    """Pass the tensors of each collective call of the script to ``edit``, before it begins."""
+    _wrap_collectives()
+    _editors.append(edit)
 
 
 @contextmanager
@@ -105,6 +112,8 @@ def _wrap(method: Callable[..., Any]) -> Callable[..., Any]:
         with reporting_call(made) as is_of_script:
             for observer in _thread.observers if is_of_script else ():
                 observer(group)
+            for edit in _editors if is_of_script else ():
+                edit(list_tensors(arguments))
             made.work = method(group, *arguments, **options)
         return made.work
 

@@ -14,6 +14,7 @@ ENDPOINTS = "endpoints.txt"  # in the scratch folder, where a driver keeps them 
 TIMEOUT_S = 10.0
 HANG_TIMEOUT_S = 300.0
 SAVE_EVERY_S = 300.0
+GRACE_S = 90.0
 NO_BALANCE = "none"
 DEFAULT_METHOD = "allreduce"  # of an unchanged script
 
@@ -71,6 +72,11 @@ class LaunchSettings(msgspec.Struct, frozen=True):
     computers: list[str] = []  # the address of each machine's host
     max_batch: int = 0  # the largest batch of each of this machine's ranks, if it is not 0
     maps_devices: bool = False  # whether CUDA stands for the devices that this computer has
+    grace_s: float = GRACE_S  # for which the ranks may save after a failure
+    may_resume: bool = True  # False if no earlier attempt can have left a checkpoint
+    is_continued: bool = False  # whether the driver has records of an earlier attempt
+    copy: str = ""  # its host's own copy of the project, if it has one
+    copy_lists: str = ""  # how the paths of that copy's lists begin, if this machine keeps them
 
     @property
     def name(self) -> str:
@@ -86,6 +92,11 @@ class LaunchSettings(msgspec.Struct, frozen=True):
     def first_rank(self) -> int:
         """The rank of this machine's first process in the whole run."""
         return sum(self.processes[: self.index])
+
+    @property
+    def needs_all_machines(self) -> bool:
+        """Whether the loss of any machine ends or pauses the run."""
+        return self.min_replicas >= len(self.names)
 
     @property
     def uses_own_backend(self) -> bool:

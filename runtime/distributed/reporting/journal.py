@@ -110,6 +110,13 @@ class Summarized(JournalEntry):
     details: dict[str, Any]  # further keys of summary.json
 
 
+class Dropped(JournalEntry):
+    """It no longer waits for another ``machine`` of an unchanged script."""
+
+    machine: int
+    why: str
+
+
 class Died(JournalEntry):
     """The script has ended before its run. The driver sets the time."""
 
@@ -130,6 +137,7 @@ AnyEntry = (
     | GraphBegan
     | Counted
     | Summarized
+    | Dropped
     | Died
 )
 

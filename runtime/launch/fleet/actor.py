@@ -1,5 +1,6 @@
 """The Ray actor of one machine."""
 
+import os
 import shutil
 import tempfile
 import threading
@@ -7,16 +8,20 @@ import time
 from enum import Enum, auto
 from pathlib import Path
 
+from offbeat.core.script_kinds import ScriptKind
 from offbeat.runtime.distributed.peers.disk import state_files
+from offbeat.runtime.distributed.peers.disk.attempts import LAST_STATE
 from offbeat.runtime.distributed.peers.disk.state_files import STATE_FILE, SavePoint
 from offbeat.runtime.engines.ray.base_actor import SupervisedActor
 from offbeat.runtime.engines.ray.nodes import list_draining_nodes
+from offbeat.runtime.launch.copies.lists import CopyLists, Finished, Version
 from offbeat.runtime.launch.fleet.agent import Assignment, MachineAgent, MachineUpdate
 from offbeat.runtime.launch.fleet.shipping import Files, read_dates, unpack_files
 from offbeat.runtime.launch.supervisor import LOOPBACK
 
 CHUNK_BYTES = 2**24
 DRAIN_POLL_S = 1.0
+LISTS = "copy"  # how their names begin, in the scratch folder
 
 
 class Place(Enum):
@@ -41,6 +46,7 @@ class MachineActor(MachineAgent, SupervisedActor):
         self._dates: dict[str, int] = {}
         self._state = self._scratch / "machine" / state_name
         self._held = self._scratch / "held"
+        self._lists: CopyLists | None = None  # of an unchanged script's copy
         self._is_draining = self._is_leaving = False
         if not is_local:
             threading.Thread(target=self._watch_node, name="offbeat drain", daemon=True).start()
@@ -61,6 +67,10 @@ class MachineActor(MachineAgent, SupervisedActor):
         self._dates = read_dates(self._copy)
         unpack_files(keys, self._scratch / "keys")
         options = {**assignment.options, "keys": str(self._scratch / "keys")}
+        if options.get("kind") is ScriptKind.UNCHANGED:
+            self._lists = CopyLists(self._copy, self._scratch / LISTS)
+            self._lists.note_all_as_sent()
+            options |= {"copy": str(self._copy), "copy_lists": str(self._scratch / LISTS)}
         directory, folder = str(self._copy), str(self._state.parent)
         self.start(assignment._replace(directory=directory, folder=folder, options=options))
 
@@ -112,6 +122,35 @@ class MachineActor(MachineAgent, SupervisedActor):
         """Return the files that the script has created or changed in its copy of the folder."""
         dates = {} if self._copy is None else read_dates(self._copy)
         return [name for name, date in dates.items() if date != self._dates.get(name)]
+
+    def read_finished(self) -> Finished:
+        """Return the files that an unchanged script has finished."""
+        return Finished() if self._lists is None else self._lists.read_finished_so_far()
+
+    def list_own_files(self) -> dict[str, tuple[int, int]]:
+        """Return all that it has written here, with their sizes and seconds."""
+        written = {} if self._lists is None else self._lists.classify()[0]
+        return {place: version.in_seconds for place, version in written.items()}
+
+    def read_version(self, place: str) -> tuple[Version, int] | None:
+        """Return the version and the mode of a file in the copy, if it still exists."""
+        if self._copy is None or not (self._copy / place).is_file():
+            return None
+        status = (self._copy / place).stat()
+        return Version(status.st_size, status.st_mtime_ns), status.st_mode & 0o777
+
+    def append_to_incoming(self, place: str, chunk: bytes, time_ns: int, mode: int) -> None:
+        """Before the start, add to a file that an earlier machine of this name has written."""
+        path = CopyLists(self._scratch, self._scratch / LISTS).incoming / place
+        path.parent.mkdir(parents=True, exist_ok=True)
+        with path.open("ab") as file:
+            file.write(chunk)
+        path.chmod(mode | 0o600)
+        os.utime(path, ns=(time_ns, time_ns))
+
+    def has_last_state(self) -> bool:
+        """Return whether the script's model was saved after a loss."""
+        return (self._state / LAST_STATE).exists()
 
     def read_chunk(self, place: Place, name: str, offset: int) -> bytes:
         """Return a part of a file; nothing at its end."""

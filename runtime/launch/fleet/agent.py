@@ -21,6 +21,7 @@ The agent and the script communicate through files in a temporary folder:
 
 import logging
 import os
+import signal
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, suppress
@@ -235,10 +236,10 @@ class MachineAgent:
             with suppress(psutil.NoSuchProcess):  # it has ended with its parent
                 process.kill()
 
-    def terminate(self) -> None:
-        """Send the script SIGTERM, and do not restart it."""
+    def terminate(self, number: int = signal.SIGTERM) -> None:
+        """Have the supervisor stop the script as after this signal, and not restart it."""
         if self._supervisor is not None:
-            self._supervisor.terminate()
+            self._supervisor.send_signal(number)
 
     def kill(self) -> None:
         """Kill all processes of the machine. Its files stay."""

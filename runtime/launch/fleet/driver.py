@@ -4,6 +4,7 @@ import logging
 import math
 import os
 import shlex
+import signal
 import time
 from contextlib import ExitStack, closing
 from enum import IntEnum, auto
@@ -11,10 +12,12 @@ from pathlib import Path
 
 from offbeat.core import system
 from offbeat.core.errors import ConfigError, OffbeatError, StorageError
+from offbeat.runtime.distributed.peers.disk.attempts import LAST_STATE
 from offbeat.runtime.distributed.reporting import journal
 from offbeat.runtime.emulation.fleets import needs_emulation
 from offbeat.runtime.engines.ray.job import read_user_variable
 from offbeat.runtime.forking.server import ForkServer
+from offbeat.runtime.launch.copies.mirror import FILES
 from offbeat.runtime.launch.endings import RunEnd
 from offbeat.runtime.launch.fleet import supervised
 from offbeat.runtime.launch.fleet.agent import (
@@ -30,12 +33,13 @@ from offbeat.runtime.launch.fleet.folder import FINISHED, LOGS, FleetFolder
 from offbeat.runtime.launch.fleet.grace import choose_grace_s
 from offbeat.runtime.launch.fleet.machines import Lost, Machines, ProcessMachines
 from offbeat.runtime.launch.fleet.memory import check_fleet_fits, check_memory_left
-from offbeat.runtime.launch.fleet.plan import FILES, FleetPlan
+from offbeat.runtime.launch.fleet.plan import FleetPlan
 from offbeat.runtime.launch.fleet.records import FleetRecords
+from offbeat.runtime.launch.last_states import publish_last_state
 from offbeat.runtime.launch.start_method import PRELOADED
 from offbeat.runtime.launch.supervisor import INTERRUPTED, describe_exit
 from offbeat.runtime.run.loop_folder import describe_step
-from offbeat.runtime.run.signals import defer_interrupts
+from offbeat.runtime.run.signals import defer_interrupts, is_terminating
 
 log = logging.getLogger("offbeat")
 
@@ -129,7 +133,9 @@ class FleetDriver:
         self._display = Display(folder, plan.names)
         self._sites: dict[int, Site] = {}
         self._has_started = self._is_interrupted = self._is_paused = False
-        self._end = RunEnd(plan.names, len(plan.names))  # unless the machines keep their state
+        # Only for machines that keep no state:
+        self._end = RunEnd(plan.names, plan.options.get("min_replicas", len(plan.names)))
+        self._dropped: dict[int, set[int]] = {}  # by each machine, since its script began
         self._code = 0
         self._failure = ""
         self._kill_s = math.inf  # when the scripts that are stopping have had their time
@@ -231,7 +237,10 @@ class FleetDriver:
             options["emulation"] = str(self._emulator.folder)
         variables = make_thread_variables(plan, cores)
         if plan.kind.has_global_ranks:
-            options["maps_devices"] = plan.is_local
+            is_continued = self._folder.has_records
+            options |= {"maps_devices": plan.is_local, "grace_s": self._grace_s}
+            options["is_continued"] = is_continued
+            options["may_resume"] = bool(is_continued or plan.max_restarts or not plan.is_local)
             # LOCAL_RANK counts the host's machines, so each must see the GPUs of all.
             beside = [site for site in sites.values() if site.address == self._sites[index].address]
             gpus = dict.fromkeys(gpu for site in beside for gpu in site.gpus.split(",") if gpu)
@@ -286,9 +295,11 @@ class FleetDriver:
     def _read_entry(self, index: int, entry: journal.AnyEntry, offset_s: float) -> None:
         self.phases[index] = max(self.phases[index], PHASE_AFTER.get(type(entry), Phase.STARTED))
         if isinstance(entry, journal.Died):
-            self.phases[index] = Phase.STARTED
+            self.phases[index], self._dropped[index] = Phase.STARTED, set()
             if entry.is_error:
                 self._display.show_last_output(index)
+        elif isinstance(entry, journal.Dropped):
+            self._dropped.setdefault(index, set()).add(entry.machine)
         elif isinstance(entry, journal.Opened) and not self._has_started:
             free = [site.free_bytes for site in self._list_sites_beside(index)]
             check_fleet_fits(self._plan, len(free), max(free), entry.host_bytes)
@@ -308,7 +319,8 @@ class FleetDriver:
         self.records.add(index, death, self._find_time_s(index, death, 0.0))
         name = self._plan.names[index]
         if not (self._plan.kind.keeps_state or self._plan.max_restarts):
-            self._end.codes[name] = None
+            self._end.codes[name], self.phases[index] = None, Phase.EXITED
+            self.machines.give_up(index)
             self._display.show_line(f"offbeat: {name} is lost ({why}).")
             return
         self._display.show_line(
@@ -327,7 +339,11 @@ class FleetDriver:
         if code and not self._plan.kind.keeps_state:
             if not (self._code and code == INTERRUPTED):
                 self._end.codes[name] = code
+            if not self._code and self._has_started and not self._end.has_failed:
+                self._display.show_last_output(index)
             return
+        if self._has_started:
+            self._end.codes[name] = code
         if self._code or (not code and self._has_started):
             return
         if code == INTERRUPTED:
@@ -359,11 +375,30 @@ class FleetDriver:
 
     def _has_failed_together(self) -> bool:
         """Return whether to stop what is left of a run that restarts no single machine."""
-        is_training = Phase.JOINED in self.phases  # then the links pass a failure on
-        return self._end.should_stop() if is_training else self._end.has_failed
+        if self._plan.kind.keeps_state:
+            return False
+        if not self._has_started:
+            return bool(self._end.list_failed())
+        return self._end.should_stop()  # until then, the links pass the failure on
+
+    def _list_training(self) -> list[int]:
+        """Return the machines to wait for. One that an ended machine has dropped may be frozen."""
+        exited = (index for index, phase in enumerate(self.phases) if phase is Phase.EXITED)
+        codes = {index: self._end.codes.get(self._plan.names[index]) for index in exited}
+        witnesses = [index for index, code in codes.items() if code == 0 or self._code]
+        dropped = set().union(*(self._dropped.get(index, ()) for index in witnesses))
+        joined = (index for index, phase in enumerate(self.phases) if phase is Phase.JOINED)
+        return [index for index in joined if index not in dropped]
 
     def _judge_failure(self) -> None:
-        if self._code == INTERRUPTED or not self._end.has_failed:
+        if self._plan.kind.keeps_state or self._code == INTERRUPTED:
+            return
+        if self._has_started:
+            pairs = zip(self._plan.names, self.phases, strict=True)
+            self._end.codes |= {name: None for name, phase in pairs if phase is Phase.JOINED}
+        else:
+            self._end.needs_all()
+        if not self._end.has_failed:
             return
         self._code, name, text = self._end.judge()
         self._display.show_last_output(self._plan.names.index(name))
@@ -374,24 +409,26 @@ class FleetDriver:
             self._code, self._kill_s = code, time.monotonic() + self._grace_s
             if self._emulator is not None:
                 self._emulator.stop(has_failed=code != INTERRUPTED)
+            is_ctrl_c = self._is_interrupted and not is_terminating()
+            number = signal.SIGINT if is_ctrl_c else signal.SIGTERM
             for index in range(len(self.phases)):
-                self.machines.call(index, MachineAgent.terminate)
+                self.machines.call(index, MachineAgent.terminate, number)
 
     def _is_over(self) -> bool:
         """A machine that is still on its way back when the others end has nobody to join."""
-        if Phase.JOINED in self.phases:
+        if self._list_training():
             return time.monotonic() > self._kill_s
+        if not (self._code or self._plan.kind.keeps_state):  # the others may be restarting
+            return 0 in self._end.codes.values() or self._end.has_failed
         return bool(self._code) or Phase.EXITED in self.phases
 
     def _note_cut_saves(self) -> None:
         """Fail if a script that has trained is about to be killed."""
-        pairs = zip(self._plan.names, self.phases, strict=True)
-        running = ", ".join(name for name, phase in pairs if phase is Phase.JOINED)
-        if running:
+        if running := ", ".join(self._plan.names[index] for index in self._list_training()):
             self._code = StorageError.exit_code if self._code == INTERRUPTED else self._code
             self._display.show_line(
                 f"offbeat: the script of {running} has not ended within {self._grace_s:g} s of "
-                "SIGTERM and is killed, which may cut off a save. Raise --grace-s."
+                "its signal and is killed, which may cut off a save. Raise --grace-s."
             )
 
     def _conclude(self) -> None:
@@ -409,7 +446,11 @@ class FleetDriver:
             show("offbeat: the script has taken no step, so there are no records.")
         if not self._plan.is_local and (out / FILES).exists():
             show(f"offbeat: the files that the scripts have written are in {out / FILES}.")
-        if not self._code and (absent := self._name_machines_before(Phase.EXITED)):
+        absent = self._name_machines_before(Phase.EXITED)
+        if not self._plan.kind.keeps_state:
+            absent = ", ".join(name for name in self._plan.names if self._end.codes.get(name) != 0)
+            self._publish_last_state()
+        if not self._code and absent:
             show(f"offbeat: the run has ended without {absent}, where the script has not finished.")
         if reason == FINISHED:
             self._folder.states.remove_older()
@@ -417,6 +458,20 @@ class FleetDriver:
             show(f"offbeat: to continue at step {state.point.step}, run it again with --out {out}.")
         if self._failure:
             show(f"offbeat: {self._failure}")
+
+    def _publish_last_state(self) -> None:
+        """Keep what the machines have saved after a loss, unless the script has the model."""
+        folders = {name: self._folder.states.find_folder(name) for name in self._plan.names}
+        paths = {
+            name: one / LAST_STATE for name, one in folders.items() if (one / LAST_STATE).exists()
+        }
+        codes = self._end.codes
+        if not self._code:
+            has_first = codes.get(self._plan.names[0]) == 0
+            for name in [name for name in paths if has_first or codes.get(name) != 0]:
+                paths.pop(name).unlink()
+        if text := publish_last_state(list(paths.values()), self._plan.out):
+            self._display.show_line(f"offbeat: {text}")
 
     # -- For people ------------------------------------------------------------------------------
 

@@ -17,6 +17,7 @@ from offbeat.runtime.emulation.fleets import needs_emulation
 from offbeat.runtime.formats.settings import stamp_settings
 from offbeat.runtime.launch.fleet.plan import FleetPlan
 from offbeat.runtime.launch.fleet.states import FleetStates, SavedState
+from offbeat.runtime.launch.run_folder import is_finished
 from offbeat.runtime.run.lock import RunLock
 from offbeat.runtime.run.loop_folder import FILES_OF_OTHER_RUNS
 from offbeat.runtime.run.records import AppendOnlyFile
@@ -85,11 +86,10 @@ class FleetFolder:
         keeps_state = self._plan.kind.keeps_state
         if not (keeps_state or self._has_unchanged_run()):
             return "--fleet has not started with --ddp"
-        if keeps_state and not self.states.path.is_dir():
+        if keeps_state and (self._has_unchanged_run() or not self.states.path.is_dir()):
             return "has no saved state of a fleet"
-        with suppress(FileNotFoundError, ValueError):  # its driver was killed
-            if json.loads((self.path / SUMMARY).read_bytes()).get("reason") == FINISHED:
-                return "is finished"
+        if is_finished(self.path):
+            return "is finished"
         if not keeps_state:  # the script resumes from its own checkpoints
             return ""
         if self.states.has_other_run:

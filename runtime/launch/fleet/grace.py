@@ -3,11 +3,11 @@
 import logging
 import math
 
+from offbeat.runtime.distributed.peers.launch_settings import GRACE_S
 from offbeat.runtime.engines.ray import job
 
 log = logging.getLogger("offbeat")
 
-GRACE_S = 90.0
 SCRIPTS_SHARE = 0.9  # of a stopped Ray job's time; in the rest, the driver fetches and reports
 
 

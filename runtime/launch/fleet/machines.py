@@ -37,6 +37,9 @@ class Machines(ABC):
         """Kill a machine's script, which is restarted at once. That is no error of the script."""
         self.call(index, MachineAgent.kill_script)
 
+    def give_up(self, index: int) -> None:  # noqa: B027
+        """Do not replace a machine that is lost."""
+
     @abstractmethod
     def close(self) -> None:
         """End all processes."""

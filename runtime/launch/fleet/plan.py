@@ -19,7 +19,6 @@ from offbeat.runtime.launch.start_method import StartMethod, choose_start_method
 from offbeat.runtime.network.hosts import MAX_HOSTS
 from offbeat.workers.fleet.fleet import Fleet
 
-FILES = "files"  # in the run folder: what scripts on other hosts have written
 UNUSED_RAY_OPTIONS = {
     "workers_per_actor": "Each machine is one actor; --nproc-per-node gives it more processes.",
     "device": "The script chooses its device; reserve GPUs with num_gpus.",
@@ -72,8 +71,9 @@ class FleetPlan:
         check_limit("--fleet", self.fleet.workers, MAX_HOSTS, "machines")
         check_machines(self.fleet.workers, self.options.get("min_replicas", 1), has_mailbox=False)
         majority = self.fleet.workers // 2 + 1
-        least = self.options.get("min_replicas", majority) if self.kind.keeps_state else 1
-        check_can_finish(self.fleet, least)  # an unchanged script ends with its first outage
+        # Without that option, an unchanged script ends with its first outage.
+        least = self.options.get("min_replicas", majority if self.kind.keeps_state else 1)
+        check_can_finish(self.fleet, least)
         if self.pace is not None and not 0 < self.pace < math.inf:
             raise ConfigError(f"--pace must be a positive number such as 4, not {self.pace:g}.")
         if self.pace is not None and not needs_emulation(self.fleet):

@@ -85,6 +85,7 @@ class RayMachines(Machines):
         self._states = [ActorState() for _ in plan.names]
         self._sites = [0] * len(plan.names)  # how many each machine has had
         self._drains = [0] * len(plan.names)  # how many it has left in order, which is no failure
+        self._unfetched: set[str] = set()  # the machines that were lost after their scripts' end
         self._calls: dict[ObjectRef, tuple[int, float]] = {}  # to whom, and when
         # Scripts inherit their actor's priority. At Ray's 15, any busy program would starve them.
         os.environ.setdefault("RAY_worker_niceness", "0")
@@ -123,10 +124,15 @@ class RayMachines(Machines):
             if not self._plan.module:
                 assignment = assignment._replace(command=[self._script.name, *self._plan.arguments])
             self._send(index, "start_copy", assignment, self._code, self._keys[index])
+            assert self._transfers is not None
+            self._transfers.follow(self._plan.names[index], self._actors.slots[index].actor)
 
     def call(self, index: int, method: Callable[..., None], *arguments: object) -> None:
         if self._states[index].is_running:
             self._send(index, method.__name__, *arguments)
+
+    def give_up(self, index: int) -> None:
+        self._states[index].replace_due_s = math.inf
 
     def poll(self) -> list[MachineEvent]:
         ended, changes = self._actors.wait(list(self._calls), 0.0)
@@ -164,9 +170,8 @@ class RayMachines(Machines):
             raise error
         if state.has_site:
             if error is not None:
-                log.warning(
-                    "%s has left without handing over all its files: %s", name, last_line(error)
-                )
+                text = "%s has left without handing over all its files: %s"
+                log.warning(text, name, last_line(error))
             self._drains[index] += 1
             return self._drop_actor(index, DRAINED)
         if isinstance(error, self._ray.exceptions.RayTaskError | OSError):
@@ -243,7 +248,8 @@ class RayMachines(Machines):
         if self._transfers is not None:
             self._transfers.withdraw(name)
         if state.has_exited:
-            log.warning("%s was lost after its script had ended, with its files: %s", name, why)
+            log.warning("%s was lost after its script had ended: %s", name, why)
+            self._unfetched.add(name)
             return []
         if not self._sites[index]:
             raise ComputeError(
@@ -265,7 +271,9 @@ class RayMachines(Machines):
             )
             try:
                 if self._transfers is not None:
-                    self._transfers.finish(actors)
+                    states = zip(self._plan.names, self._states, strict=True)
+                    ended = {name for name, state in states if state.has_exited}
+                    self._transfers.finish(actors, (ended - actors.keys()) | self._unfetched)
             finally:
                 self._call_all(actors, "close")
 

@@ -86,7 +86,7 @@ class FleetRecords:
         self._settings = self._graph = ""
         self._step_settings: Mapping[str, Any] = {}
         self._start: dict[str, int] = {}  # what the first batch of this launch has shown
-        self._details: Mapping[str, Any] = {}  # of an unchanged script
+        self._details: dict[int, Mapping[str, Any]] = {}  # of an unchanged script, by machine
         self._step_offsets: dict[int, int] = {}  # by stage
         self._row_s = self._published_s = -math.inf
         folder.append(loop_folder.EVENTS, "")
@@ -175,8 +175,11 @@ class FleetRecords:
                 self._graph = entry.edges
                 event = Event(time_s, self.step, "all", GRAPH, entry.edges)
                 self._folder.append_row(loop_folder.EVENTS, msgspec.structs.asdict(event))
-            case journal.Summarized() if not index:
-                self._details = entry.details
+            case journal.Summarized():
+                self._details[index] = entry.details
+            case journal.Dropped() if machine.totals.is_training:
+                if (lost := self._machines[entry.machine]).totals.is_training:
+                    self._change_state(lost, LEFT, entry.why, time_s)
             case journal.Counted():
                 if not entry.rank:
                     self._count_progress(index, entry, time_s)
@@ -294,7 +297,9 @@ class FleetRecords:
             workers.append({"name": machine.name, "batches": machine.totals.batches, **times_s})
         self._write_machines()
         self._folder.flush()
-        summary = {"reason": reason, **row, **self._start, **extra, **self._details}
+        present = (i for i in sorted(self._details) if self._machines[i].totals.state != LEFT)
+        details = self._details.get(next(present, 0), {})
+        summary = {"reason": reason, **row, **self._start, **extra, **details}
         summary["workers"] = workers
         self._count_evaluation_time()
         if (total_s := len(workers) * (self.time_s - self._earlier_s)) > 0:

@@ -2,17 +2,20 @@
 
 import logging
 import math
+import os
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from concurrent.futures import Future
+from functools import partial
 from pathlib import Path
 from types import ModuleType
 from typing import Any
 
 from offbeat.core.atomic_files import PARTIAL, stream_atomically
 from offbeat.core.errors import StorageError
+from offbeat.runtime.distributed.peers.disk.attempts import LAST_STATE
 from offbeat.runtime.distributed.peers.disk.state_files import (
     FROZEN_FILES,
     STOPPED,
@@ -22,8 +25,10 @@ from offbeat.runtime.distributed.peers.disk.state_files import (
 )
 from offbeat.runtime.distributed.peers.launch_settings import SAVE_EVERY_S
 from offbeat.runtime.engines.ray.actors import describe_death
+from offbeat.runtime.launch.copies.lists import Version
+from offbeat.runtime.launch.copies.mirror import FILES, Mirror
 from offbeat.runtime.launch.fleet.actor import CHUNK_BYTES, Place
-from offbeat.runtime.launch.fleet.plan import FILES, FleetPlan
+from offbeat.runtime.launch.fleet.plan import FleetPlan
 from offbeat.runtime.launch.fleet.states import FleetStates
 
 log = logging.getLogger("offbeat")
@@ -31,7 +36,12 @@ log = logging.getLogger("offbeat")
 CALL_S = 120.0  # for one chunk
 POLL_S = 0.1
 RETRY_S = 10.0  # after a state could not be fetched
+FILES_S, FILES_SHARE = 3.0, 0.1  # the least pause between two fetches of files, and their share
 PATIENCE = 1.25  # times the interval between saves, for which it waits for its usual source
+UNFETCHED = (
+    "the files of {} were not fetched ({}). If its node still exists, copy them from "
+    "offbeat-files-* in its temp folder."
+)
 
 
 class Transfers:
@@ -50,7 +60,10 @@ class Transfers:
         self._source = ""  # the machine from which that has come
         self._fetched_s = self._failed_s = -math.inf
         self._failure = ""
+        self._mirror = None if plan.kind.keeps_state else Mirror(plan.out)
+        self._files_due_s = 0.0
         # The driver's thread shares these:
+        self._running: dict[str, Any] = {}  # the actors of an unchanged script, by machine
         self._offers: dict[str, tuple[SavePoint, Any]] = {}  # by machine, with its actor
         self._tasks: deque[tuple[Callable[[], None], Future[None]]] = deque()
         self._is_closed = threading.Event()
@@ -66,6 +79,12 @@ class Transfers:
     def withdraw(self, name: str) -> None:
         """Note that a machine's disk is gone."""
         self._offers.pop(name, None)
+        self._running.pop(name, None)
+
+    def follow(self, name: str, actor: Any) -> None:
+        """From now on, fetch the files that an unchanged script finishes on a machine."""
+        if self._mirror is not None:
+            self._running[name] = actor
 
     def supply(self, name: str, actor: Any) -> "Future[None]":
         """Begin to send a new machine the newest state, if there is one, and its own notes."""
@@ -85,15 +104,16 @@ class Transfers:
         self._tasks.append((task, future))
         return future
 
-    def finish(self, actors: Mapping[str, Any]) -> None:
+    def finish(self, actors: Mapping[str, Any], unreached: Collection[str]) -> None:
         """End the thread. Then fetch the newest state, and the files, of the stopped ``actors``.
 
         Raises:
-            StorageError: The run folder lacks that state, or some files cannot be written.
+            StorageError: The run folder lacks that state or some files, such as those of the
+                ``unreached`` machines, whose scripts have ended.
         """
         self._is_closed.set()
         self._thread.join()
-        reached = {}
+        reached, missed = {}, set(unreached)
         for name, actor in actors.items():
             try:
                 if (point := self._get(actor.read_save_point.remote())) is not None:
@@ -101,10 +121,12 @@ class Transfers:
                 reached[name] = actor
             except self._ray.exceptions.RayError as error:
                 self._failure = f"{name}: {describe_death(error)}"
+                missed.add(name)
         offers = sorted(self._offers.items(), key=lambda item: item[1][0], reverse=True)
         for name in (name for name, _ in offers if name in reached):
             self._try_to_fetch_state(name, reached[name])
         problems = [self._try_to_fetch_files(name, actor) for name, actor in reached.items()]
+        problems += [UNFETCHED.format(name, "it cannot be reached") for name in sorted(missed)]
         if offers and (newest := offers[0][1][0]) > self._stored:
             kept = "none" if self._stored.stage < 0 else f"that of step {self._stored.step}"
             problems.append(
@@ -115,15 +137,11 @@ class Transfers:
             raise StorageError(" ".join(filter(None, problems)))
 
     def _try_to_fetch_files(self, name: str, actor: Any) -> str:
-        """Return why the files cannot be written; "" if they are."""
+        """Return why the files have not arrived; "" if they have."""
         try:
             self._fetch_files(name, actor)
         except self._ray.exceptions.RayError as error:
-            log.warning(
-                "%s cannot be reached, so its files stay on its node: %s",
-                name,
-                describe_death(error),
-            )
+            return UNFETCHED.format(name, describe_death(error))
         except OSError as error:
             return (
                 f"{self._plan.out / FILES}: the files of {name} cannot be written "
@@ -144,8 +162,22 @@ class Transfers:
             elif (source := self._choose_source()) is not None:
                 self._try_to_fetch_state(*source)
                 self._fetch_all_notes()
+            elif self._running and (began_s := time.monotonic()) > self._files_due_s:
+                self._fetch_finished_files()
+                self._files_due_s = began_s + max(
+                    FILES_S, (time.monotonic() - began_s) / FILES_SHARE
+                )
             else:
                 self._is_closed.wait(POLL_S)
+
+    def _fetch_finished_files(self) -> None:
+        assert self._mirror is not None
+        for name, actor in self._running.copy().items():
+            try:
+                finished = self._get(actor.read_finished.remote())
+                self._mirror.fetch_finished(name, finished, partial(self._download_all, actor))
+            except (self._ray.exceptions.RayError, OSError) as error:  # the last fetch reports it
+                log.info("the files of %s cannot be fetched now: %s", name, error)
 
     def _choose_source(self) -> tuple[str, Any] | None:
         """Return the name and the actor of a machine whose state to fetch now."""
@@ -193,6 +225,25 @@ class Transfers:
             target.with_name(target.name + PARTIAL).unlink(missing_ok=True)
             raise
 
+    def _download_all(self, actor: Any, places: list[str], folder: Path) -> None:
+        """Give each file the time that it has after its transfer, which shows a change."""
+        for place in places:
+            if self._get(actor.read_version.remote(place)) is not None:
+                self._download(actor, Place.COPY, place, folder / place)
+                version, mode = self._get(actor.read_version.remote(place)) or (Version(0, 0), 0)
+                (folder / place).chmod(mode | 0o400)
+                os.utime(folder / place, ns=(version.time_ns, version.time_ns))
+
+    def _send_files(self, name: str, actor: Any, mirror: Mirror) -> None:
+        for place, path in mirror.list_orphans((), (), name).items():
+            status = path.stat()
+            with path.open("rb") as file:
+                for _ in range(status.st_size // CHUNK_BYTES + 1):
+                    chunk, mode = file.read(CHUNK_BYTES), status.st_mode & 0o777
+                    self._get(
+                        actor.append_to_incoming.remote(place, chunk, status.st_mtime_ns, mode)
+                    )
+
     def _fetch_notes(self, name: str, actor: Any) -> None:
         folder = self._states.find_folder(name)
         for note in self._get(actor.list_notes.remote()):
@@ -216,6 +267,8 @@ class Transfers:
         self._get(actor.release_state.remote())
 
     def _send_state(self, name: str, actor: Any) -> None:
+        if self._mirror is not None:
+            self._send_files(name, actor, self._mirror)
         if (newest := self._states.find_newest()) is None:
             return
         notes = [one for one in list_notes(self._states.find_folder(name)) if one.name != STOPPED]
@@ -226,6 +279,14 @@ class Transfers:
 
     def _fetch_files(self, name: str, actor: Any) -> None:
         """Move what a script has written in its copy of the folder to the run folder."""
-        for path in self._get(actor.list_written_files.remote()):
-            self._download(actor, Place.COPY, path, self._plan.out / FILES / name / path)
+        if self._mirror is None:
+            for path in self._get(actor.list_written_files.remote()):
+                self._download(actor, Place.COPY, path, self._plan.out / FILES / name / path)
+        else:
+            download = partial(self._download_all, actor)
+            self._mirror.fetch_finished(name, self._get(actor.read_finished.remote()), download)
+            self._mirror.fetch_rest(name, self._get(actor.list_own_files.remote()), download)
+            if self._get(actor.has_last_state.remote()):
+                target = self._states.find_folder(name) / LAST_STATE
+                self._download(actor, Place.STATE, LAST_STATE, target)
         self._get(actor.remove_copy.remote())

@@ -94,7 +94,7 @@ class FirstBuffers:
         with self._channel.changed:
             while self._arrived and self._arrived[0][0].step <= steps:
                 self._adopt(*self._arrived.popleft())
-            if clock.is_emulated() and self._channel.index == 0:
+            if clock.is_emulated() and self._channel.is_first:
                 # The batch runs ahead of the clock, and a request must not see how far.
                 self._before_batch = [buffer.clone() for buffer in self.list_buffers()]
 
@@ -117,7 +117,7 @@ class FirstBuffers:
         self._sums.append((steps, sums := sum_bits(buffers)))
         self._pause = 1 if sums != last else min(2 * self._pause, MAX_INTERVAL)
         self._due_step = steps + max(min(self._interval, steps), self._pause)
-        if self._channel.index == 0 and sums != last:
+        if self._channel.is_first and sums != last:
             with self._channel.changed:
                 values, data = self._pack(steps, buffers, sums, last)
                 for peer in self._channel.peers:

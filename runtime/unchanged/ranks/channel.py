@@ -44,6 +44,8 @@ class Channel(ABC):
     Attributes:
         changed: Is held while a message is handled, and is notified afterwards.
         failure: Why no further message may arrive; None while the channel works.
+        peers: The other replicas that are not lost.
+        on_loss: Functions that get each lost replica.
     """
 
     def __init__(self, index: int, size: int, changed: threading.Condition) -> None:
@@ -53,6 +55,17 @@ class Channel(ABC):
         self.failure: Exception | None = None
         self._handlers: dict[str, tuple[Any, Callable[[int, Any, Bytes], None]]] = {}
         self._is_closed = False
+        self.on_loss: list[Callable[[int], None]] = []
+
+    @property
+    def members(self) -> tuple[int, ...]:
+        """The replicas that are not lost, with this one."""
+        return tuple(sorted([self.index, *self.peers]))
+
+    @property
+    def is_first(self) -> bool:
+        """Whether this replica has rank 0, or has taken its place."""
+        return self.members[0] == self.index
 
     def listen[T](self, subject: type[T], handle: Callable[[int, T, Bytes], None]) -> None:
         """Pass the sender, the header and the data of such messages to ``handle``."""
@@ -63,7 +76,7 @@ class Channel(ABC):
         name = type(header).__name__
         if to == self.index:
             self._handlers[name][1](to, header, data)
-        else:
+        elif to in self.peers:
             self._post(to, msgspec.msgpack.encode((name, header)), data, is_model)
 
     def _receive(self, sender: int, header: bytes, data: Bytes) -> None:
@@ -117,6 +130,7 @@ class Channel(ABC):
         with self.changed:
             self._is_closed = True
             self._handlers.clear()
+            self.on_loss.clear()
 
 
 class NoChannel(Channel):
@@ -139,22 +153,38 @@ class LinkChannel(Channel):
         self._links = run_links.opened[-1]
         super().__init__(launch.index, len(launch.names), self._links.make_condition())
         self._number = next(_numbers)
-        self._inbox = queue.SimpleQueue[Envelope | None]()
+        self._inbox = queue.SimpleQueue[Callable[[], None] | None]()
 
     def start(self, device: torch.device) -> None:
-        if clock.is_emulated():
-            self._links.read_notices(self._number, self._read)
-        else:  # the links' own thread must not wait for a copy of the model
-            self._links.read_notices(self._number, self._inbox.put)
+        if not clock.is_emulated():  # the links' own thread must not wait for a copy of the model
             self._start_thread(self._read_inbox, device)
+        self._links.read_notices(self._number, lambda message: self._run(self._read, message))
+        self._links.on_change = partial(self._run, self._follow_links)
+        self._follow_links()
+
+    def _run(self, function: Callable[..., None], *arguments: object) -> None:
+        if clock.is_emulated():
+            function(*arguments)
+        else:
+            self._inbox.put(partial(function, *arguments))
 
     def _read_inbox(self) -> None:
-        while (message := self._inbox.get()) is not None:
-            self._read(message)
+        while (call := self._inbox.get()) is not None:
+            call()
+
+    def _follow_links(self) -> None:
+        with self.changed:
+            self.failure = self.failure or self._links.ending.error
+            for peer in sorted(self._links.losses.settled.intersection(self.peers)):
+                self.peers.remove(peer)
+                for note_loss in self.on_loss:
+                    note_loss(peer)
+            self.changed.notify_all()
 
     def _read(self, message: Envelope) -> None:
         items: Any = message.items
-        self._receive(message.frm, items[0], np.frombuffer(items[1] or b"", np.uint8))
+        if message.frm in self.peers:
+            self._receive(message.frm, items[0], np.frombuffer(items[1] or b"", np.uint8))
 
     def _post(self, to: int, header: bytes, data: Bytes, is_model: bool) -> None:
         items = header, data if len(data) else None  # as the links need it
@@ -164,6 +194,7 @@ class LinkChannel(Channel):
     def close(self) -> None:
         super().close()
         self._links.read_notices(self._number, lambda message: None)
+        self._links.on_change = lambda: None
         self._inbox.put(None)
 
 

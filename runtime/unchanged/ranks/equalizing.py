@@ -15,7 +15,7 @@ from offbeat.runtime.distributed.torch_internals import list_tensors
 
 
 def gather_from_all[T](value: T) -> list[T]:
-    """Return every rank's ``value``."""
+    """Return every rank's ``value``, and a survivor's in place of a lost rank's."""
     values: list[Any] = [None] * dist.get_world_size()
     with unobserved():
         dist.all_gather_object(values, value)
@@ -53,13 +53,14 @@ def equalize_state(optimizer: Optimizer) -> None:
     """Give an optimiser rank 0's state, unless it is equal on all ranks."""
     state = optimizer.state_dict()
     plain = [one for one in list_tensors(state["state"]) if type(one) is Tensor]
-    if len({tuple(sums) for sums in gather_from_all(sum_bits(plain))}) == 1:
+    ranks, sums = zip(*gather_from_all((dist.get_rank(), tuple(sum_bits(plain)))), strict=True)
+    if len(set(sums)) == 1:
         return
-    file = io.BytesIO()
-    if dist.get_rank() == 0:
+    file, first = io.BytesIO(), ranks[0]  # not 0 if that rank is lost
+    if dist.get_rank() == first:
         torch.save(state, file)
     data = [file.getvalue()]
     with unobserved():
-        dist.broadcast_object_list(data, 0)
-    if dist.get_rank():
+        dist.broadcast_object_list(data, first)
+    if dist.get_rank() != first:
         optimizer.load_state_dict(torch.load(io.BytesIO(data[0]), "cpu", weights_only=False))

@@ -24,9 +24,10 @@ NO_VERSION = -1  # of a replica whose script has swapped in other weights
 
 
 class ModelRequest(NamedTuple):
-    """Asks for the model after so many ``batches``, also on a rank that has skipped their step."""
+    """Asks the ``replicas`` for the model after so many ``batches``, stepped on or not."""
 
     batches: int
+    replicas: tuple[int, ...] = ()
 
 
 class ModelOffer(NamedTuple):
@@ -109,19 +110,24 @@ class ModelExchange:
     def fetch(self, request: ModelRequest, timeout_s: float) -> SharedModel | None:
         """Return the run's model, or None if a replica has not answered in time."""
         channel = self._channel
+
+        def is_complete() -> bool:
+            return len(exchange.shares) == len(request.replicas) and exchange.buffers is not None
+
         with channel.changed:
-            for replica in range(channel.size):
-                channel.send(replica, request)
-            exchange = self._exchanges[request]
-
-            def is_complete() -> bool:
-                return len(exchange.shares) == channel.size and exchange.buffers is not None
-
-            if not channel.wait(is_complete, timeout_s):
-                return None
+            while request.replicas != channel.members:  # again, if one is lost meanwhile
+                request = request._replace(replicas=channel.members)
+                for replica in request.replicas:
+                    channel.send(replica, request)
+                exchange = self._exchanges[request]
+                if not channel.wait(
+                    lambda: is_complete() or request.replicas != channel.members,  # noqa: B023
+                    timeout_s,
+                ):
+                    return None
             shares, exchange.shares = exchange.shares, {}
         assert exchange.buffers is not None
-        weights = np.concatenate([shares[replica] for replica in range(channel.size)])
+        weights = np.concatenate([shares[replica] for replica in request.replicas])
         if not len(weights):
             return None
         vector = torch.from_numpy(weights.view(self._dtype))
@@ -147,15 +153,15 @@ class ModelExchange:
         if request in self._exchanges:
             return self._exchanges[request]
         exchange = self._exchanges[request] = Exchange(self._board.own.steps)
-        channel, parts = self._channel, [NO_DATA] * self._channel.size
+        channel, parts = self._channel, [NO_DATA] * len(request.replicas)
         version, weights = self._read_model() or (NO_VERSION, None)
         if weights is not None and self._takes_mean:
-            parts = [part.view(np.uint8) for part in np.array_split(weights.numpy(), channel.size)]
+            parts = [part.view(np.uint8) for part in np.array_split(weights.numpy(), len(parts))]
         else:
             exchange.own = weights
-        if channel.index == 0:
+        if channel.index == request.replicas[0]:
             exchange.own_buffers = self._buffers.read_changed()
-        for replica, part in enumerate(parts):
+        for replica, part in zip(request.replicas, parts, strict=True):
             channel.send(replica, ModelOffer(request, version), part, is_model=True)
         return exchange
 
@@ -167,15 +173,18 @@ class ModelExchange:
     def _read_offer(self, sender: int, offer: ModelOffer, data: Bytes) -> None:
         exchange = self._open(offer.request)
         exchange.offers[sender] = offer.version, data
-        if len(exchange.offers) < self._channel.size:
+        if len(exchange.offers) < len(offer.request.replicas):
             return
         offers = sorted(exchange.offers.items())
-        versions = [version for _, (version, _) in offers]
+        versions = {replica: version for replica, (version, _) in offers}
         if self._takes_mean:
-            exchange.absent = [replica for replica, one in enumerate(versions) if one == NO_VERSION]
+            exchange.absent = [replica for replica, one in versions.items() if one == NO_VERSION]
             parts = [part for _, (version, part) in offers if version != NO_VERSION]
             exchange.share = _find_mean([part.view(self._dtype) for part in parts])
-        elif versions.index(max(versions)) == self._channel.index and exchange.own is not None:
+        elif (
+            max(versions, key=versions.__getitem__) == self._channel.index
+            and exchange.own is not None
+        ):
             exchange.share = exchange.own.numpy().view(np.uint8)
         else:
             exchange.share = NO_DATA

@@ -82,6 +82,11 @@ class ProgressBoard:
         self._sent = {peer: Progress() for peer in channel.peers}
         self._arrivals = 0
         channel.listen(Progress, self._read_progress)
+        channel.on_loss.append(self._forget)
+
+    def _forget(self, peer: int) -> None:
+        del self.others[peer]
+        self._arrivals += 1
 
     def _read_progress(self, sender: int, progress: Progress, _: Bytes) -> None:
         self.others[sender] = progress

@@ -52,14 +52,14 @@ class StillEntries:
         self._parameters = parameters
         self._timeout_s = timeout_s
         self._masks = {i: torch.ones_like(p, dtype=torch.bool) for i, p in enumerate(parameters)}
-        self._arrived: defaultdict[int, list[tuple[list[int], Bytes]]] = defaultdict(list)
+        self._arrived: defaultdict[int, dict[int, tuple[list[int], Bytes]]] = defaultdict(dict)
         self._sent_step, self._due_step = 0, 1
         self._has_sent_last = False
         channel.listen(StillMasks, self._read_masks)
 
-    def _read_masks(self, _: int, masks: StillMasks, data: Bytes) -> None:
+    def _read_masks(self, sender: int, masks: StillMasks, data: Bytes) -> None:
         if self._masks:
-            self._arrived[masks.step].append((masks.indices, data))
+            self._arrived[masks.step][sender] = masks.indices, data
 
     def note_gradients(self) -> None:
         """Release the entries for which this rank has a gradient."""
@@ -97,9 +97,9 @@ class StillEntries:
         channel, step = self._channel, self._sent_step
         with channel.changed:
             if channel.wait(
-                lambda: len(self._arrived[step]) == len(channel.peers), self._timeout_s
+                lambda: self._arrived[step].keys() >= set(channel.peers), self._timeout_s
             ):
-                return self._arrived.pop(step)
+                return list(self._arrived.pop(step).values())
         raise ComputeError(f"another rank has not ended step {step} in {self._timeout_s:g} s.")
 
     def _intersect(self, indices: list[int], data: Bytes) -> None:

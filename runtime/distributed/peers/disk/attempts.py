@@ -13,6 +13,27 @@ CURRENT_BATCH = "batch.json"
 # The exit code of an error that a restart cannot fix, or INTERRUPTED after SIGTERM; else 0.
 FINAL_CODE = "final-code.json"
 INTERRUPTED = 130
+# Only for an unchanged script:
+STOP_SIGNAL = "stop-signal.json"  # the one with which the supervisor is stopping it; else 0
+PEER_END = "peer-end.json"
+STEP_MARK = "step"  # an empty file, whose time is that at which its last step began
+# And in its machine's folder for a state:
+LAST_STATE = "last_state.pt"
+SAVED_STEPS = "saved-steps.txt"
+
+
+class PeerEnd(msgspec.Struct):
+    """That a machine ends because of another.
+
+    Attributes:
+        code: Its exit code; 0 as long as the run goes on.
+        is_saving: Whether offbeat is saving the model, which no signal may cut short.
+        is_dropped: Whether other machines may train on, so that the script must not save.
+    """
+
+    code: int = 0
+    is_saving: bool = False
+    is_dropped: bool = False
 
 
 class Attempt(msgspec.Struct):

@@ -4,6 +4,8 @@ Each collective is one exchange, in which a rank sends directly to those that ne
 large all-reduce or broadcast is two: each rank completes one part, and then sends that to all. All
 ranks reduce in the order of the ranks, so they get the same bits. A collective has ended when its
 call returns, also with ``async_op=True``. Only ``irecv`` leaves its work to ``wait``.
+
+Where a lost rank has sent nothing, the values of the first rank that has take their place.
 """
 
 # Its methods have only the overloads that torch itself calls.
@@ -14,7 +16,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
 from functools import reduce
-from typing import Any, ClassVar
+from typing import Any, ClassVar, NoReturn, cast
 
 import numpy as np
 import torch
@@ -30,7 +32,7 @@ from offbeat.runtime.distributed.peers.group.parcels import (
     Exchange,
     Parcel,
 )
-from offbeat.runtime.distributed.peers.group.timing import timing_collective
+from offbeat.runtime.distributed.peers.group.timing import find_line, note_copy, timing_collective
 
 BACKEND = "offbeat"
 DIRECT_BYTES = 2**16  # up to this size, a second latency would cost more than the further bytes
@@ -156,6 +158,7 @@ class LinkGroup(dist.ProcessGroup):
         self._own = ranks.index(courier.rank)
         self._numbers: Counter[object] = Counter()  # of the transfers so far, by series
         self._call = self._name = self._description = ""
+        self._is_of_script = self._has_copied = False  # in the current call
         self.machine_ranks = list(courier.machine_ranks)
 
     # -- Exchanges ---------------------------------------------------------------------------------
@@ -167,13 +170,33 @@ class LinkGroup(dist.ProcessGroup):
             collectives.CollectiveCall(name, self, [*tensors])
         ) as is_of_script:
             self._call = f"{name}({', '.join(sorted({str(one.dtype) for one in tensors}))})"
+            self._is_of_script, self._has_copied = is_of_script, False
             with timing_collective(name, is_of_script), torch.no_grad():
                 yield
+            if self._has_copied and is_of_script:
+                note_copy(name)
 
     def _exchange(self, sent: Mapping[int, Tensor], received: Mapping[int, Tensor]) -> None:
         """Send tensors to members, and overwrite others with what members send, both by index."""
-        for target, value in zip(received.values(), self._transfer(sent, received), strict=True):
+        values = self._fill_gaps(self._transfer(sent, received), received)
+        for target, value in zip(received.values(), values, strict=True):
             target.copy_(value)
+
+    def _fill_gaps(self, values: Mapping[int, Tensor], like: Mapping[int, Tensor]) -> list[Tensor]:
+        """Return the value of each member in ``like``, with a copy in place of a lost one's."""
+        copy = next(iter(values.values()), None)
+        for member in like.keys() - values.keys():
+            if copy is None or copy.shape != like[member].shape:
+                self._give_up(member)
+            self._has_copied = True
+        return [values.get(member, cast(Tensor, copy)) for member in like]
+
+    def _give_up(self, member: int) -> NoReturn:
+        rank = self._ranks[member]
+        raise ComputeError(
+            f"the run cannot go on, because {self._call} at {find_line()} needs the values of "
+            f"rank {rank} on {self._courier.name_machine(rank)}, which is lost."
+        )
 
     def _find_limit_s(self, timeout: timedelta | None) -> float:
         """Return a call's ``timeout``. Torch marks an unset one by a value that is not positive."""
@@ -184,14 +207,20 @@ class LinkGroup(dist.ProcessGroup):
         sent: Mapping[int, Tensor],
         like: Mapping[int, Tensor],
         timeout: timedelta | None = None,
-    ) -> list[Tensor]:
-        """Like ``_exchange``, but return new tensors on the host."""
+    ) -> dict[int, Tensor]:
+        """Like ``_exchange``, but return new tensors on the host, and none for a lost member."""
         number, ranks, rank = self._numbers[None], self._ranks, self._courier.rank
         self._numbers[None] += 1
         encoded = {id(tensor): tensor for member, tensor in sent.items() if member != self._own}
         data = {key: _encode(tensor) for key, tensor in encoded.items()}
+        is_for_all = len(sent) == len(ranks) and len(set(map(id, sent.values()))) == 1
         parcels = [
-            Parcel(Address(self._series, number, rank, ranks[member]), self._call, data[id(tensor)])
+            Parcel(
+                Address(self._series, number, rank, ranks[member]),
+                self._call,
+                data[id(tensor)],
+                is_for_all,
+            )
             for member, tensor in sent.items()
             if member != self._own
         ]
@@ -202,7 +231,11 @@ class LinkGroup(dist.ProcessGroup):
         by_sender = dict(zip(senders, arrived, strict=True))
         if self._own in like:
             by_sender[self._own] = _encode(sent[self._own])
-        return [_decode(by_sender[member], tensor) for member, tensor in like.items()]
+        return {
+            member: _decode(own, tensor)
+            for member, tensor in like.items()
+            if (own := by_sender[member]) is not None
+        }
 
     def _for_all(self, tensor: Tensor) -> dict[int, Tensor]:
         return dict.fromkeys(self._members, tensor)
@@ -213,7 +246,8 @@ class LinkGroup(dist.ProcessGroup):
 
     def _reduce_parts(self, parts: Mapping[int, Tensor], options: Any) -> Tensor:
         """Return this rank's part, combined with the same part of all members."""
-        return _combine(self._transfer(parts, self._for_all(parts[self._own])), options)
+        like = self._for_all(parts[self._own])
+        return _combine(self._fill_gaps(self._transfer(parts, like), like), options)
 
     def _reduce_everywhere(self, tensor: Tensor, options: Any) -> None:
         dense = tensor.to_dense().contiguous()
@@ -222,7 +256,11 @@ class LinkGroup(dist.ProcessGroup):
             dense.copy_(self._reduce_parts(self._for_all(dense), options))
         else:
             parts = self._divide(dense)
-            self._exchange(self._for_all(self._reduce_parts(parts, options)), parts)
+            reduced = self._transfer(self._for_all(self._reduce_parts(parts, options)), parts)
+            for member, part in parts.items():
+                if member not in reduced:  # all survivors complete a lost member's part
+                    reduced[member] = self._reduce_parts(self._for_all(part), options)
+                part.copy_(reduced[member])
         tensor.copy_(dense.to_sparse(tensor.sparse_dim()) if tensor.is_sparse else dense)
 
     # -- Collectives -------------------------------------------------------------------------------
@@ -239,7 +277,7 @@ class LinkGroup(dist.ProcessGroup):
         (tensor,) = tensors
         with self._calling("reduce", tensor):
             like = self._for_all(tensor) if self._own == opts.rootRank else {}
-            if pieces := self._transfer({opts.rootRank: tensor}, like):
+            if pieces := self._fill_gaps(self._transfer({opts.rootRank: tensor}, like), like):
                 tensor.copy_(_combine(pieces, opts))
         return LinkWork(tensors)
 
@@ -248,9 +286,9 @@ class LinkGroup(dist.ProcessGroup):
         (tensor,) = tensors
         root, is_root = opts.rootRank, self._own == opts.rootRank
         with self._calling("broadcast", tensor):
-            if tensor.nbytes <= DIRECT_BYTES or len(self._members) <= 2:
-                sent, received = (self._for_all(tensor), {}) if is_root else ({}, {root: tensor})
-                self._exchange(sent, received)
+            is_small = tensor.nbytes <= DIRECT_BYTES or len(self._members) <= 2
+            if is_small or self._courier.may_lose_ranks:
+                self._broadcast_directly(tensor, root)
                 return LinkWork(tensors)
             dense = tensor.contiguous()
             parts = self._divide(dense)
@@ -261,6 +299,18 @@ class LinkGroup(dist.ProcessGroup):
             if dense is not tensor and not is_root:
                 tensor.copy_(dense)
         return LinkWork(tensors)
+
+    def _broadcast_directly(self, tensor: Tensor, root: int) -> None:
+        """In offbeat's and DDP's own calls, as for the buffers, any survivor can be the root."""
+        for member in root, *self._members:
+            if member == self._own:
+                self._transfer(self._for_all(tensor), {})
+                return
+            if values := self._transfer({}, {member: tensor}):
+                tensor.copy_(values[member])
+                return
+            if self._is_of_script:
+                self._give_up(root)
 
     def allgather(self, outputs: list[list[Tensor]], inputs: list[Tensor], opts: Any = None) -> Any:
         """Give all members the tensor of each."""
@@ -328,7 +378,11 @@ class LinkGroup(dist.ProcessGroup):
     def alltoall(self, outputs: list[Tensor], inputs: list[Tensor], opts: Any = None) -> LinkWork:
         """Give each member its tensor of every member's."""
         with self._calling("all_to_all", *inputs):
-            self._exchange(dict(enumerate(inputs)), dict(enumerate(outputs)))
+            values = self._transfer(dict(enumerate(inputs)), dict(enumerate(outputs)))
+            for member, output in enumerate(outputs):
+                if member not in values:
+                    self._give_up(member)
+                output.copy_(values[member])
         return LinkWork(outputs)
 
     def all_to_all_single(
@@ -391,6 +445,8 @@ class LinkGroup(dist.ProcessGroup):
             with self._calling("recv"):
                 self._courier.send(Exchange([], [address]), ())
                 (data,) = self._courier.receive([address], "recv()", self._find_limit_s(timeout))
+                if data is None:
+                    self._give_up(member)
                 tensors[0].copy_(_decode(data, tensors[0]))
             return member
 

@@ -1,15 +1,15 @@
-"""A machine's links for the whole life of an unchanged script, which needs every other machine.
+"""A machine's links for the whole life of an unchanged script.
 
 They carry the script's own collectives, and the rounds of its method through a ``StageChannel``.
 
 A machine greets each peer until all have greeted it, and the run is then *formed*. A link that goes
-down before that is an earlier process's. One that goes down afterwards ends this process at once,
-since its script may be waiting in NCCL, where no exception could reach it. A machine that ends
-first tells the others why, so that none takes that end for the cause.
+down before that is an earlier process's. One that goes down afterwards is a loss, which the others
+survive if ``min_replicas`` of them are left. A machine that ends first tells the others why, so
+that none takes that end for the cause.
 """
 
+import math
 import os
-import sys
 import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
@@ -23,17 +23,23 @@ from offbeat.core import clock
 from offbeat.core.errors import FINAL_CODES, ComputeError, OffbeatError, PeerError
 from offbeat.core.logs import Reminder, log
 from offbeat.runtime.allreduce.quorum.rounds import decode_item
+from offbeat.runtime.distributed.peers.disk.attempts import INTERRUPTED
 from offbeat.runtime.distributed.peers.fleet.driven import find_emulation
+from offbeat.runtime.distributed.peers.group.ending import NOTICE_S, FreezeWatch, MachineEnding
+from offbeat.runtime.distributed.peers.group.losses import Losses
 from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings
 from offbeat.runtime.distributed.peers.message_kinds import (
     CLOSE,
     FAREWELL,
     GREETING,
+    LOSS,
     NOTICE,
     OPEN,
     PARCEL,
+    RELAY,
     WEIGHTS,
 )
+from offbeat.runtime.distributed.reporting.journal import Dropped, journal
 from offbeat.runtime.emulation.machine_links import EmulatedLinks
 from offbeat.runtime.emulation.turns import EmulatedCondition
 from offbeat.runtime.gossip.live.messages import Envelope
@@ -43,7 +49,6 @@ from offbeat.runtime.network.peer_sockets import PeerAddress
 
 MAX_ITEM_BYTES = 2**40  # the model is not known yet, and only authorised peers can send
 MAX_START_S = 900.0  # as under torchrun
-NOTICE_S = 1.0  # for the cause of a failure to reach all machines
 MAX_REASON = 500  # characters
 
 
@@ -52,6 +57,17 @@ class Farewell(msgspec.Struct, array_like=True):
 
     code: int
     why: str
+
+
+class Greeting(msgspec.Struct, array_like=True):
+    """What the others learn from a machine. Links that are ``for_files`` precede the script."""
+
+    text: str = ""
+    for_files: bool = False
+
+
+class ScriptsHaveBegun(ComputeError):
+    """Another machine runs its script already, so it exchanges no more files."""
 
 
 class RunLinks:
@@ -65,22 +81,33 @@ class RunLinks:
         changed: Guards the attributes, and is notified when anything arrives.
         greetings: Those of the machines that have sent one, by index.
         ended: The machines whose scripts have finished.
+        losses: The machines without which the run goes on.
+        ending: Ends this machine if the run cannot go on.
         on_parcel: Receives the messages of the script's collectives.
+        on_suspicion: Is called when further machines are suspected, before that is reported.
+        on_loss: Is called when the survivors have agreed on them.
+        on_change: Is called after that too, and when the ``ending`` has an error.
     """
 
     on_parcel: Callable[[Envelope], None]
+    on_suspicion: Callable[[], None]
+    on_loss: Callable[[], None]
 
-    def __init__(self, launch: LaunchSettings, greeting: str) -> None:
+    def __init__(self, launch: LaunchSettings, greeting: Greeting) -> None:
         self._launch = launch
-        self._greeting = msgspec.msgpack.encode(greeting)
+        self._greeting = greeting
         self._peers = set(range(len(launch.names))) - {launch.index}
         self._emulation = find_emulation(launch)
         self.changed = self.make_condition()
-        self.greetings = {launch.index: greeting}
+        self.greetings = {launch.index: greeting.text}
         self.ended: set[int] = set()
         self._is_formed = not self._peers
-        self._has_failed = False
-        self._exit_timer: threading.Timer | None = None
+        self.losses = Losses(launch.index, len(launch.names))
+        self.ending = MachineEnding(Path(launch.scratch), self._wake_waits)
+        self.on_change: Callable[[], None] = lambda: None
+        self._may_survive = not (launch.needs_all_machines or greeting.for_files)
+        is_watched = self._may_survive and self._emulation is None
+        self._freezes = FreezeWatch(launch.timeout_s) if is_watched else None
         self._error: OffbeatError | None = None  # that keeps the run from forming
         self._channel: StageChannel | None = None
         self._peers_with_channel: set[int] = set()
@@ -111,6 +138,9 @@ class RunLinks:
             self.links = self._open_links()
             began_s = clock.read_s()
             reminder = Reminder(launch.timeout_s, now_s=began_s)
+            # The others may be training on without it, and restart only if they fail too.
+            has_restarted = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") != "0"
+            limit_s = math.inf if has_restarted and not launch.needs_all_machines else MAX_START_S
             while not self._is_formed:
                 if self._error is not None:
                     raise self._error
@@ -118,7 +148,7 @@ class RunLinks:
                 if self._emulation is not None:  # a machine may be in an outage
                     self.changed.wait()
                     continue
-                if clock.read_s() > began_s + MAX_START_S:
+                if clock.read_s() > began_s + limit_s:
                     raise ComputeError(f"{missing} did not start within {MAX_START_S:g} s.")
                 if reminder.due(clock.read_s()):
                     log.warning("offbeat: %s waits for %s to start.", launch.name, missing)
@@ -154,9 +184,10 @@ class RunLinks:
         return machines[self._launch.index] | {"step": 0, "means": {}, "machines": machines}
 
     def send_to_all(self, kind: str, *items: bytes) -> None:
-        """Send every other machine a message."""
+        """Send a message to every other machine that is not lost."""
         with self.changed:
-            self.links.send(Send(peer, kind, 0, items) for peer in sorted(self._peers))
+            peers = sorted(self._peers - self.losses.suspected)
+            self.links.send(Send(peer, kind, 0, items) for peer in peers)
 
     # -- Arrivals ----------------------------------------------------------------------------------
 
@@ -166,35 +197,43 @@ class RunLinks:
                 for item in self.links.receive():
                     if isinstance(item, LinkEvent):
                         self._change_link(item)
-                    else:
+                    elif item.frm not in self.losses.suspected:
                         self._read_message(item)
             except OffbeatError as error:
                 if self._is_formed:
-                    self._end_process(str(error), error.exit_code)
+                    self._fail(str(error), error.exit_code)
                 self._error = error
             self.changed.notify_all()
 
     def _change_link(self, event: LinkEvent) -> None:
+        node = event.node
         if not self._is_formed:
-            self.greetings.pop(event.node, None)
-            self._peers_with_channel.discard(event.node)
+            self.greetings.pop(node, None)
+            self._peers_with_channel.discard(node)
             if event.is_up:
-                self.links.send([Send(event.node, GREETING, 0, (self._greeting,))])
-        elif not (event.is_up or event.node in self.ended):
-            problem = f"{self._launch.names[event.node]} is lost, because {event.why}"
-            self._end_process(problem, ComputeError.exit_code)
+                self.links.send([Send(node, GREETING, 0, (_encode(self._greeting),))])
+        elif event.is_up:
+            if node in self.losses.suspected:  # it is back from a freeze or a split
+                self._report_losses([node])
+        elif node in self.ended:
+            self.losses.excuse(node)
+            self._settle_losses()
+        elif node not in self.losses.suspected:
+            problem = f"{self._launch.names[node]} is lost, because {event.why}"
+            self._lose({node}, problem, is_silent=event.why != CLOSED)
 
     def _read_message(self, message: Envelope) -> None:
         node, kind, channel = message.frm, message.kind, self._channel
         if kind == GREETING:
-            self.greetings[node] = decode_item(message.items[0], str)
-            self._is_formed |= self._peers <= self.greetings.keys()
-        elif kind == PARCEL:
+            self._note_greeting(node, decode_item(message.items[0], Greeting))
+        elif kind in (PARCEL, RELAY):
             self.on_parcel(message)
         elif kind in (NOTICE, WEIGHTS):
             self._notice_readers.get(message.number, self._early_notices.append)(message)
         elif kind == FAREWELL and self._is_formed:
             self._note_farewell(node, decode_item(message.items[0], Farewell))
+        elif kind == LOSS and self._is_formed:
+            self._note_report(node, decode_item(message.items[0], set[int]))
         elif kind in (OPEN, CLOSE):
             if kind == OPEN:
                 self._peers_with_channel.add(node)
@@ -205,25 +244,87 @@ class RunLinks:
         elif channel is not None:
             channel.add(message)
 
+    def _note_greeting(self, node: int, greeting: Greeting) -> None:
+        if greeting.for_files == self._greeting.for_files:
+            self.greetings[node] = greeting.text
+            self._is_formed |= self._peers <= self.greetings.keys()
+        elif self._greeting.for_files and not self._is_formed:
+            self._error = ScriptsHaveBegun(f"{self._launch.names[node]} runs its script already")
+
     def _note_farewell(self, node: int, farewell: Farewell) -> None:
         if not farewell.code:
             self.ended.add(node)
+        elif farewell.code in (INTERRUPTED, *FINAL_CODES):
+            self._fail(farewell.why, farewell.code)
         else:
-            code = farewell.code if farewell.code in FINAL_CODES else ComputeError.exit_code
-            self._end_process(farewell.why, code)
+            self._lose({node}, farewell.why, is_silent=False)
 
-    def _end_process(self, problem: str, code: int) -> None:
-        if self._has_failed:  # it is about to print its own error, or has ended already
+    # -- Losses ------------------------------------------------------------------------------------
+
+    def _lose(self, nodes: set[int], problem: str, is_silent: bool) -> None:
+        """Go on without these machines, or else end."""
+        launch, losses = self._launch, self.losses
+        if self.ending.has_begun:
             return
-        self._has_failed = True
-        sys.stderr.write(f"offbeat: {problem.rstrip('.')}. All ranks end.\n")
-        sys.stderr.flush()
-        sys.stdout.flush()
-        if self._emulation is not None:
-            os._exit(code)
-        self.send_to_all(FAREWELL, _encode_farewell(code, problem))
-        self._exit_timer = threading.Timer(NOTICE_S, os._exit, [code])
-        self._exit_timer.start()
+        if self._freezes is not None and self._freezes.was_frozen():
+            self.ending.drop_out(f"{launch.name} was frozen, so the run has dropped it", False)
+            return
+        for node in sorted(nodes):
+            journal.note(Dropped, node, problem)
+        if not self._may_survive or self.ending.is_interrupted:
+            self._fail(problem, ComputeError.exit_code)
+            return
+        losses.suspect(nodes, is_silent)
+        if losses.left < max(launch.min_replicas, losses.silent):
+            count = f"{launch.name} reaches only {losses.left} of {len(launch.names)} machines"
+            if losses.silent:
+                self.ending.drop_out(f"{problem.rstrip('.')}, and {count}", saves=True)
+            else:
+                self._fail(f"{problem.rstrip('.')}, and {count}", ComputeError.exit_code)
+            return
+        text = "offbeat: %s. The other %d machines train on."
+        log.warning(text, problem.rstrip("."), losses.left)
+        for node in sorted(nodes):
+            self._peers_with_channel.discard(node)
+            if self._channel is not None:
+                self._channel.add(LinkEvent(node, False, "it is lost"))
+        self.on_suspicion()
+        self._report_losses(self._peers - losses.settled)  # also to those that it drops now
+        self._settle_losses()
+
+    def _report_losses(self, nodes: Iterable[int]) -> None:
+        item = _encode(sorted(self.losses.suspected))
+        self.links.send(Send(node, LOSS, 0, (item,)) for node in sorted(nodes))
+
+    def _note_report(self, node: int, suspected: set[int]) -> None:
+        launch = self._launch
+        if launch.index in suspected:
+            if not self.ending.has_begun:
+                self.ending.drop_out(f"{launch.names[node]} has dropped {launch.name}", False)
+            return
+        self.losses.add_report(node, suspected)
+        if new := suspected - self.losses.suspected:
+            names = " and ".join(launch.names[one] for one in sorted(new))
+            self._lose(new, f"{launch.names[node]} has lost {names}", is_silent=False)
+        else:
+            self._settle_losses()
+
+    def _settle_losses(self) -> None:
+        if not self.ending.has_begun and self.losses.settle():
+            self.on_loss()
+            self.on_change()
+
+    def _fail(self, problem: str, code: int) -> None:
+        if not self.ending.has_begun:  # else it has an error of its own, or is ending already
+            self.ending.follow(problem, code)
+            self.send_to_all(FAREWELL, _encode_farewell(code, problem))
+
+    def _wake_waits(self) -> None:
+        with self.changed:
+            self.changed.notify_all()
+            self.on_change()
+            if self._channel is not None:
+                self._channel.wake()
 
     # -- The rounds --------------------------------------------------------------------------------
 
@@ -249,25 +350,32 @@ class RunLinks:
     def wait_for_cause(self) -> None:
         """Give the links a moment to notice that another machine is lost or has failed."""
         with self.changed:
-            self.changed.wait_for(lambda: self._has_failed, NOTICE_S)
+            self.changed.wait_for(lambda: self.ending.has_begun, NOTICE_S)
 
     def announce_failure(self, code: int, why: str) -> None:
-        """End the other machines, since this one's script has failed."""
+        """Tell the other machines that this one's script has failed."""
         with self.changed:
-            if not self._has_failed:
-                self._has_failed = True
+            if not self.ending.has_begun:
+                self.ending.has_begun = True
+                code = INTERRUPTED if self.ending.is_interrupted else code
                 problem = f"{self._launch.name} has failed: {why}"
                 self.send_to_all(FAREWELL, _encode_farewell(code, problem))
 
-    def close(self) -> None:
-        """Unless the script has failed, wait until all have finished. Then close the links."""
+    def wait_for_others(self) -> None:
+        """Unless the script has failed, wait until all have finished or are lost."""
+
+        def is_over() -> bool:
+            return self.ending.has_begun or self._peers <= self.ended | self.losses.suspected
+
         with self.changed:
-            if not self._has_failed:
+            if not self.ending.has_begun:
                 self.send_to_all(FAREWELL, _encode_farewell(0, ""))
-                self.changed.wait_for(lambda: self.ended >= self._peers or self._has_failed)
+                self.changed.wait_for(is_over)
+
+    def close(self) -> None:
+        """Deliver the last messages, and close the links."""
+        self.ending.wait()
         self.links.close()
-        if self._exit_timer is not None:  # the exit code is the cause's, and not the script's
-            self._exit_timer.join()
         if self._emulation is not None:  # the hub sends the messages at the end of this turn
             self._emulation.scheduler.script.wait(0.0)
 
@@ -279,7 +387,7 @@ class StageChannel:
         self, run: RunLinks, wake: Callable[[], None], describe: Callable[[], dict[str, Any]]
     ) -> None:
         self._run = run
-        self._wake = wake
+        self.wake = wake
         self.describe = describe
         self._incoming: deque[LinkEvent | Envelope] = deque()
         self._earlier_bytes = run.links.bytes_sent
@@ -288,7 +396,7 @@ class StageChannel:
     def add(self, item: LinkEvent | Envelope) -> None:
         """Pass an arrival to the round thread."""
         self._incoming.append(item)
-        self._wake()
+        self.wake()
 
     @property
     def bytes_sent(self) -> int:
@@ -308,7 +416,9 @@ class StageChannel:
         raise error
 
     def receive(self) -> Iterator[LinkEvent | Envelope]:
-        """Yield what has arrived."""
+        """Yield what has arrived, or raise ComputeError if the run cannot go on."""
+        if (error := self._run.ending.error) is not None:
+            raise error
         while self._incoming:
             yield self._incoming.popleft()
 
@@ -317,8 +427,11 @@ class StageChannel:
         self._run.close_channel()
 
 
+_encode = msgspec.msgpack.encode
+
+
 def _encode_farewell(code: int, why: str) -> bytes:
-    return msgspec.msgpack.encode(Farewell(code, why[:MAX_REASON]))
+    return _encode(Farewell(code, why[:MAX_REASON]))
 
 
 def _describe_run(launch: LaunchSettings) -> str:
@@ -329,6 +442,7 @@ def _describe_run(launch: LaunchSettings) -> str:
         "nproc_per_node of the host file's machines": launch.processes,
         "--ddp with --algorithm": f'"{launch.algorithm}"',
         "--balance": f'"{launch.balance}"',
+        "--min-replicas": launch.min_replicas,
     }
     lines = (f"{key} = {value}" for key, value in settings.items())
     return "\n".join([f"offbeat {version('offbeat')}", *lines])

@@ -1,4 +1,4 @@
-"""Adds up the time of a script's own collective calls, by the line that makes them."""
+"""Keeps count of a script's own collective calls, by the line that makes them."""
 
 import os
 import sys
@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from types import FrameType
 
 from offbeat.core import clock
+from offbeat.core.logs import log
 from offbeat.runtime.distributed.reporting.journal import Blocked, journal
 
 LIBRARY_FOLDERS = ("site-packages", "dist-packages")
@@ -15,9 +16,10 @@ MAX_LINES = 10  # that a summary names
 
 _calls: Counter[tuple[str, str]] = Counter()  # by the line and the name of the collective
 _seconds: dict[tuple[str, str], float] = {}
+_copies: Counter[tuple[str, str]] = Counter()
 
 
-def _find_line() -> str:
+def find_line() -> str:
     """Return the nearest caller outside torch and offbeat, as in "train.py:41"."""
     frame: FrameType | None = sys._getframe()
     while frame is not None:
@@ -39,7 +41,7 @@ def timing_collective(name: str, is_of_script: bool) -> Iterator[None]:
     if (seconds := clock.read_s() - began_s) > 0:
         journal.note(Blocked, began_s)
     if is_of_script and journal.has_trained:
-        key = _find_line(), name
+        key = find_line(), name
         _calls[key] += 1
         _seconds[key] = _seconds.get(key, 0.0) + seconds
 
@@ -56,3 +58,21 @@ def list_collectives() -> list[dict[str, object]]:
         {"line": line, "call": name, "calls": _calls[line, name], "seconds": _seconds[line, name]}
         for line, name in longest
     ]
+
+
+def note_copy(name: str) -> None:
+    """Count a call in which a survivor's values have taken the place of a lost rank's."""
+    key = find_line(), name
+    _copies[key] += 1
+    if _copies[key] == 1:
+        log.warning(
+            "offbeat: %s() at %s gets a copy of another rank's values in place of the lost ones, "
+            "so it counts some samples twice.",
+            name,
+            key[0],
+        )
+
+
+def list_copied_calls() -> list[dict[str, object]]:
+    """Return the lines of those calls, for a run's summary."""
+    return [{"line": line, "call": name, "calls": count} for (line, name), count in _copies.items()]

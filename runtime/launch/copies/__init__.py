@@ -1,0 +1,1 @@
+"""Carries an unchanged script's checkpoints between the copies of its project on several hosts."""
