@@ -148,6 +148,7 @@ class GradientUpdates(Updates[GradientDetail]):
         if leads_s := [note.lead_s for note in sent.values() if 0 < note.lead_s < math.inf]:
             self._lead_s = median_high(leads_s)
         if self._schedule is not None:
+            self._schedule.keep_only(notes)
             for node, info in ((node, info) for node, note in sent.items() for info in note.infos):
                 self._schedule.add_gradient(node, info)
         mean = None

@@ -179,6 +179,8 @@ class GatherUpdates(ServerUpdates):
 
     def _receive_values(self, finished: FinishedRound, results: list[JobResult]) -> Array | None:
         frames = []
+        if self._schedule is not None:
+            self._schedule.keep_only(finished.notes)
         for result in results:
             if (info := result.info) is None:
                 continue

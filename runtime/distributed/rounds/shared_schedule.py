@@ -1,6 +1,7 @@
 """Gives a shared step the settings that the script has in that step, while some ranks lead."""
 
 import math
+from collections.abc import Collection
 from statistics import fmean
 
 from offbeat.runtime.distributed.rounds.notes import BatchInfo, Settings
@@ -14,23 +15,29 @@ class SharedSchedule:
     """
 
     def __init__(self, replicas: int) -> None:
-        self._replicas = replicas
-        self._next_steps: list[int] = []
+        self._replicas = set(range(replicas))
+        self._next_steps: dict[int, int] = {}
         self._settings: dict[int, Settings] = {}
+
+    def keep_only(self, members: Collection[int]) -> None:
+        """Forget the replicas that have taken no part in a round, since they are lost."""
+        self._replicas.intersection_update(members)
+        self._next_steps = {one: step for one, step in self._next_steps.items() if one in members}
 
     def add_gradient(self, replica: int, info: BatchInfo) -> None:
         """Note a gradient that has arrived."""
-        self._next_steps = self._next_steps or [info.run_step] * self._replicas
+        self._next_steps = self._next_steps or dict.fromkeys(self._replicas, info.run_step)
         self._next_steps[replica] = info.run_step + 1
         self._settings.setdefault(info.run_step, info.settings)
 
     def count_lag(self, replica: int) -> int:
         """Return by how many steps a replica's gradients are behind those of the furthest."""
-        return max(self._next_steps) - self._next_steps[replica] if self._next_steps else 0
+        steps = self._next_steps
+        return max(steps.values()) - steps[replica] if replica in steps else 0
 
     def find_settings(self) -> Settings:
         """Return the settings for the step that has the latest gradient."""
-        step = math.ceil(fmean(self._next_steps)) - 1
+        step = math.ceil(fmean(self._next_steps.values())) - 1
         step = max(
             (known for known in self._settings if known <= step), default=min(self._settings)
         )

@@ -15,7 +15,7 @@ announces its batches.
 
 import json
 import threading
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any, NamedTuple
 
@@ -102,6 +102,7 @@ class AsGradStepper(LateGradientStepper[ServerDetail]):
         self._saved_starts: dict[str, Any] = {}
         self._job_began_s = clock.read_s()
         self._run_steps = [-1] * rounds.replicas  # of each replica's latest result
+        self._workers: Sequence[int] = range(rounds.replicas)  # in the last round
         with self._naming_method():
             status = connection.board.own
             self._server = ReplicatedServer(
@@ -325,7 +326,7 @@ class AsGradStepper(LateGradientStepper[ServerDetail]):
 
         Those that have the jobs may then be waiting for this one in a collective call.
         """
-        return min(self._run_steps) >= run_step
+        return all(self._run_steps[replica] >= run_step for replica in self._workers)
 
     def _warn_of_unassigned_batch(self, job: int) -> None:
         if self._loop_thread is None and (job == NO_JOB or self._server.get_start(job)):
@@ -354,7 +355,7 @@ class AsGradStepper(LateGradientStepper[ServerDetail]):
         Here ``mean`` is not an average: it holds the encoded gradients, one after another.
         """
         server, size = self._server, self._partition.d
-        self._saved_starts = {}
+        self._saved_starts, self._workers = {}, detail.workers
         if self._model is not None:
             self._drop_outdated_starts()
         frames = iter(() if mean is None else mean.split(max(self._partition.nbytes, 1)))

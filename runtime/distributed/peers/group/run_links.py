@@ -277,12 +277,13 @@ class RunLinks:
         losses.suspect(nodes, is_silent)
         if losses.left < max(launch.min_replicas, losses.silent):
             count = f"{launch.name} reaches only {losses.left} of {len(launch.names)} machines"
+            problem = f"{problem.rstrip('.')}. Now {count}"
             if losses.silent:
-                self.ending.drop_out(f"{problem.rstrip('.')}, and {count}", saves=True)
+                self.ending.drop_out(problem, saves=True)
             else:
-                self._fail(f"{problem.rstrip('.')}, and {count}", ComputeError.exit_code)
+                self._fail(problem, ComputeError.exit_code)
             return
-        text = "offbeat: %s. The other %d machines train on."
+        text = "offbeat: %s. The run goes on with %d of its machines."
         log.warning(text, problem.rstrip("."), losses.left)
         for node in sorted(nodes):
             self._peers_with_channel.discard(node)
