@@ -174,6 +174,15 @@ def launch(folder, ranks, case):
     return done.stderr + "".join(path.read_text() for path in folder.glob("run/logs/*"))
 
 
+def read_logs(folder, count):
+    """Return each rank's records. A kill may have cut off its last line."""
+    ranks = [{} for _ in range(count)]
+    for path in folder.glob("*.log"):
+        for kind, values in map(json.loads, path.read_text().split("\n")[:-1]):
+            ranks[int(path.stem)].setdefault(kind, []).append(np.array(values, float))
+    return ranks
+
+
 def run_script(case, is_plain=False):
     script = case.script
     with tempfile.TemporaryDirectory() as name:
@@ -185,11 +194,7 @@ def run_script(case, is_plain=False):
         else:
             options = (None,) if is_plain else (patch, case.delay_seed)
             output = fork_ranks(folder, script.ranks, *options)
-        ranks = [{} for _ in range(script.ranks)]
-        for path in folder.glob("*.log"):
-            for kind, values in map(json.loads, path.read_text().splitlines()):
-                ranks[int(path.stem)].setdefault(kind, []).append(np.array(values, float))
-        return Run(ranks, output)
+        return Run(read_logs(folder, script.ranks), output)
 
 
 def measure_error(actual, expected, origin=0):

@@ -135,6 +135,7 @@ def test_a_lost_host_ends_all_ranks_and_is_named(hosts, launch, method, lost):
     run.check_end(5)
     assert f"the run has failed, because {lost} was lost" in run.output
     assert read_logs(run).count("starts rank") == 3
+    assert torch.load(run.out / "last_state.pt")["step"] >= 8
     for name in hosts:
         assert re.search(f"offbeat: .*{lost}", (run.out / "logs" / f"{name}.log").read_text())
     wait_for(lambda: not any(host.count_user_processes() for host in hosts.values()))
@@ -187,3 +188,83 @@ def test_the_same_command_attaches_and_after_ctrl_c_runs_the_script_again(launch
     run.check_end(0)
     assert read_logs(run).count("starts rank") == 4
     assert run.summary["step"] == run.read_rows()[-1]["step"] == 12
+
+
+# -- Checkpoints and losses ------------------------------------------------------------------------
+
+RESUMING = """
+import glob, os, shutil, sys, time
+import torch
+import torch.distributed as dist
+
+dist.init_process_group("gloo")
+rank, first, last = dist.get_rank(), 0, int(sys.argv[1])
+torch.manual_seed(0)
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 1))
+optimizer = torch.optim.SGD(model.parameters(), 0.01, momentum=0.5)
+for folder in sorted(glob.glob("step-*"))[-1:]:
+    first = torch.load(f"{folder}/rank-{rank}.pt")
+    model.load_state_dict(torch.load(f"{folder}/model.pt"))
+    optimizer.load_state_dict(torch.load(f"{folder}/optimizer.pt"))
+print(f"rank {rank} begins at {first}", flush=True)
+for step in range(first + 1, last + 1):
+    optimizer.zero_grad()
+    (model(torch.full([2, 4], (rank + step % 3) / 4)) - 3).square().mean().backward()
+    optimizer.step()
+    time.sleep(0.05)
+    if step % 40 == 0:
+        os.makedirs(folder := f"step-{step:05}", exist_ok=True)
+        torch.save(step, f"{folder}/rank-{rank}.pt")
+        if rank == 0:
+            torch.save(model.state_dict(), f"{folder}/model.pt")
+            torch.save(optimizer.state_dict(), f"{folder}/optimizer.pt")
+torch.save(model.state_dict(), f"final-{rank}.pt")
+"""
+
+
+@pytest.fixture
+def resume(launch, tmp_path):
+    (tmp_path / "my project" / "resuming.py").write_text(RESUMING)
+    return lambda hosts, last, *options: launch(hosts, last, *options, script="resuming.py")
+
+
+def test_a_checkpoint_outlives_ctrl_c_and_its_host_and_a_finished_run_is_kept(hosts, resume):
+    run = resume("gpu1,gpu2", 10**6)
+    run.wait_for((run.out / "files/gpu1/step-00040/optimizer.pt").exists)  # while it trains
+    os.killpg(run.process.pid, signal.SIGINT)
+    run.check_end(130)
+    saved = int(max(run.out.glob("files/gpu1/step-*")).name[5:])
+
+    hosts.pop("gpu1").kill()
+    run = resume("gpu3,gpu2", saved + 10)
+    run.check_end(0)
+    assert f"rank 0 begins at {saved}" in read_logs(run)
+    assert f"rank 1 begins at {saved}" in read_logs(run)
+    assert [path.name for path in run.out.glob("files/gpu3/*")] == ["final-0.pt"]
+
+    run = resume("gpu3,gpu2", saved + 20)
+    run.check_end(2)
+    assert "is finished" in run.output
+
+
+def test_the_others_finish_without_the_first_host_and_its_model_is_fetched(hosts, resume):
+    run = resume("gpu[1-3]", 200, "--min-replicas", 2)
+    run.wait_for((run.out / "files/gpu1/step-00040").exists)
+    hosts.pop("gpu1").kill()
+    run.check_end(0)
+    assert "the run has ended without gpu1" in run.output
+    state = torch.load(run.out / "last_state.pt")
+    final = torch.load(run.out / "files/gpu2/final-1.pt")
+    assert state["step"] == run.summary["step"] == 200
+    torch.testing.assert_close(state["model"]["weight"], final["module.weight"], rtol=0, atol=0)
+
+
+def test_the_smaller_side_of_a_split_writes_no_model(hosts, resume):
+    run = resume("gpu[1-3]", 200, "--min-replicas", 1, "--timeout-s", 5)
+    run.wait_for((run.out / "files/gpu1/step-00040").exists)
+    for way in "in", "out":
+        hosts["gpu3"].network.fault(way)
+    run.check_end(0)
+    assert run.summary["lost_machines"] == ["gpu3"]
+    assert next(hosts["gpu3"].home.rglob("gpu3.exit")).read_text() == "5\n"
+    assert not list(hosts["gpu3"].home.rglob("final-*"))

@@ -6,6 +6,7 @@ import subprocess
 import sys
 
 import generated_core_runs
+import generated_outage_runs
 import generated_runs
 import pytest
 from generated_runs import Case, Run, compare_runs
@@ -30,6 +31,11 @@ def test_fixed_seeds():
 def test_fixed_seeds_of_the_core_methods():
     totals = check_seeds(0, 20, generated_core_runs)
     assert totals["refused without balance"] < totals["without balance"] / 2
+
+
+def test_fixed_seeds_with_outages():
+    totals = check_seeds(0, 6, generated_outage_runs)
+    assert totals["refused without balance"] < totals["without balance"]
 
 
 @pytest.mark.wide
@@ -62,6 +68,13 @@ def test_new_seeds_of_the_core_methods(count):
     assert not check_seeds(random.SystemRandom().randrange(10**9), count, generated_core_runs).get(
         "faults"
     )
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("count", [pytest.param(3, marks=pytest.mark.smoke), 300])
+def test_new_seeds_with_outages(count):
+    first = random.SystemRandom().randrange(10**9)
+    assert not check_seeds(first, count, generated_outage_runs).get("faults")
 
 
 @pytest.mark.parametrize(

@@ -192,7 +192,8 @@ def test_the_survivors_finish_with_one_model_and_all_samples(train, method, flee
     run = train(step, fleet=fleet, method=method, min_replicas=2)
     first, second = run.ranks
     assert_same_weights(first["weights"], second["weights"], 0)
-    assert first["loss"] < 0.8  # it begins at 1.4
+    undisturbed = train(step.partition("\n")[2], method=method).ranks[0]
+    assert first["loss"] < 1.1 * undisturbed["loss"]
     assert first["sums"] == second["sums"] == [3, *11 * [4 if lost == 0 else 1]]
     assert sorted(first[2] + second[2]) == list(range(480))
     summary = run.summary
@@ -203,6 +204,21 @@ def test_the_survivors_finish_with_one_model_and_all_samples(train, method, flee
     assert (run.folder / "run" / "last_state.pt").exists() == (lost == 0)
     if lost == 0:
         assert_same_weights(read_last_state(run)["model"], dict(first["weights"]), 0)
+
+
+@pytest.mark.each(2)
+@pytest.mark.parametrize("method", ["asgrad", "async-allreduce"])
+def test_the_schedule_does_not_wait_for_a_lost_rank(train, method):
+    setup = """
+        class Recording(torch.optim.SGD):
+            def step(self):
+                if self is optimizer:  # and not a copy on which offbeat tries a step
+                    seen.setdefault("rates", []).append(round(self.param_groups[0]["lr"] * 1000))
+                super().step()
+        optimizer = Recording(net.parameters(), 0.001)
+    """
+    step = "optimizer.param_groups[0]['lr'] = 0.001 * (step + 1)\ndie(2, 7)"
+    assert train(step, setup, method=method, min_replicas=2).ranks[0]["rates"][-1] == 60
 
 
 @pytest.mark.wide
