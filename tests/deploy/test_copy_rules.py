@@ -1,6 +1,7 @@
 """The rules that all ways of copying a project share."""
 
 import os
+import shutil
 import subprocess
 import tempfile
 from contextlib import chdir
@@ -10,6 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from offbeat.deploy import render
 from offbeat.deploy.remote.project import Project
 from offbeat.deploy.remote.request import HostsRequest
 from offbeat.deploy.script_plan import plan_script
@@ -204,3 +206,43 @@ def test_the_list_is_that_of_git(files, rules, forced):
         assert without_repository == list_with_git()
         git("add", "-f", "--", *names[:forced])
         assert name_files(list_project_files(folders=[Path.cwd()]).listing) == list_with_git()
+
+
+@pytest.mark.parametrize("copy", [copy_to_hosts, copy_to_ray])
+def test_only_a_value_in_a_loaded_configuration_names_an_ignored_file(copy):
+    ignored = ["records/visits.csv", "login.yaml", "key/a.csv", "remark.csv", "lab.csv", "used.csv"]
+    write([*ignored, "lab/__init__.py"])
+    write(
+        {
+            "train.py": "import lab\nopen('base.yaml')",
+            "base.yaml": "# not remark.csv\nkey: {rows: [used.csv]}\n",
+            "lab/unloaded.json": '{"data": "lab.csv"}',
+            "setup.cfg": "[flake8]\nexclude = records\n",
+            "compose.yaml": "env_file: login.yaml\n",
+            ".gitignore": "\n".join(name.partition("/")[0] for name in ignored),
+        }
+    )
+    assert copy() & set(ignored) == {"used.csv"}
+
+
+def test_gits_rules_hold_in_another_users_repository(monkeypatch, tmp_path):
+    write({"train.py": "", "private.csv": "", "kept.csv": "", ".tracked": ""})
+    git("init"), git("add", ".tracked")
+    (tmp_path / "ignore").write_text("private.csv\n")
+    git("config", "core.excludesFile", str(tmp_path / "ignore"))
+    real = shutil.which("git")
+    write(
+        {tmp_path / "bin/git": f'#!/bin/sh\nGIT_TEST_ASSUME_DIFFERENT_OWNER=1 exec {real} "$@"\n'}
+    )
+    (tmp_path / "bin/git").chmod(0o755)
+    monkeypatch.setenv("PATH", f"{tmp_path / 'bin'}:{os.environ['PATH']}")
+    assert subprocess.run(["git", "status"], capture_output=True).returncode
+    assert copy_to_hosts() == {"train.py", "kept.csv", ".tracked"}
+
+
+def test_a_private_file_stays_private_in_a_recipe(tmp_path):
+    write(["private.csv", "public.csv"])
+    Path("private.csv").chmod(0o600), Path("public.csv").chmod(0o664)
+    render.write({name: Path(name) for name in ("private.csv", "public.csv")}, tmp_path / "out")
+    modes = [path.stat().st_mode & 0o777 for path in sorted((tmp_path / "out").iterdir())]
+    assert modes == [0o600, 0o644]
