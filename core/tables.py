@@ -211,9 +211,18 @@ def find_header(
     return [header for header in found if header.line == min(found).line]
 
 
-def find_named_header(text: str, roles: Roles) -> Header | None:
-    """Return the first row that has at least two of the headings in ``roles``, if there is one."""
+def find_named_header(text: str, roles: Roles, sole: str = "") -> Header | None:
+    """Return the first row that has at least two of the headings in ``roles``, if there is one.
+
+    If a table needs only the column ``sole``, then its heading beside any other is enough.
+    """
     known = {name for names in roles.values() for name in names}
+
+    def has_sole_heading(row: Header, above: list[list[str]]) -> bool:
+        words = [word for word in map(str.casefold, row.cells) if word]
+        others = [word for word in words if word not in roles[sole]]
+        is_sentence = row.delimiter == " " and not all(map(REMARKS.fullmatch, others))
+        return 0 < len(others) < len(words) and not is_sentence
 
     def is_header(row: Header, above: list[list[str]]) -> bool:
         words = [word for word in map(str.casefold, row.cells) if word]
@@ -228,10 +237,14 @@ def find_named_header(text: str, roles: Roles) -> Header | None:
         cells = (cell.casefold() for line, cells in rows if line != row.line for cell in cells)
         return names.isdisjoint(cells) and all(sum(map(bool, c)) != len(words) for c in above)
 
-    return next(iter(find_header(text, [*DELIMITERS, "|", " "], is_header)), None)
+    delimiters = [*DELIMITERS, "|", " "]
+    found = find_header(text, delimiters, is_header)
+    if sole and not found:
+        found = find_header(text, delimiters, has_sole_heading)
+    return next(iter(found), None)
 
 
-def read_table(path: str | Path, roles: Roles, text: str | None = None) -> Table:
+def read_table(path: str | Path, roles: Roles, text: str | None = None, sole: str = "") -> Table:
     """Read a table whose cells are separated by semicolons, tabs, commas or spaces.
 
     Comments, titles above a header, empty rows and columns, and columns of remarks are left out.
@@ -241,13 +254,14 @@ def read_table(path: str | Path, roles: Roles, text: str | None = None) -> Table
         path: The file.
         roles: The headings by which a header is recognised.
         text: The file's text, if it has been read already.
+        sole: The role of a column that is enough for a table, if there is one.
 
     Raises:
         ConfigError: The file cannot be read, or its lines differ in delimiter or width.
     """
     original = read_text(path) if text is None else text
     text = remove_comments(path, original)
-    header = find_named_header(text, roles)
+    header = find_named_header(text, roles, sole)
     lines = text.split("\n")
     first, delimiter = header[:2] if header else (1, _find_delimiter(path, lines))
     try:

@@ -83,13 +83,13 @@ def read_host_list(text: str, processes: int = 1) -> Hosts | Slots:
 
 def _list_lines(path: str, text: str) -> list[tuple[int, str]]:
     """Return a file's numbered lines. The rows below a header become lines as MPI writes them."""
-    if find_named_header(text, COLUMNS) is None:
+    if find_named_header(text, COLUMNS) is None and not _has_further_column(text):
         lines = enumerate(text.splitlines(), 1)
         filled = [(at, line) for at, line in lines if line.partition("#")[0].strip(' \t,;"')]
         has_header = len(filled) > 1 and filled[0][1].strip(' \t,;"').casefold() in COLUMNS["host"]
         return filled[1:] if has_header else filled
     expected = "a table of hosts has the columns host, and optionally slots and user"
-    table = read_table(path, COLUMNS, text).named(COLUMNS, expected)
+    table = read_table(path, COLUMNS, text, "host").named(COLUMNS, expected)
     converted = []
     for at, cells in enumerate(table.rows):
         row = dict(zip(table.header, cells, strict=True))
@@ -98,9 +98,18 @@ def _list_lines(path: str, text: str) -> list[tuple[int, str]]:
             raise ConfigError(f"{table.at(at)} does not name one host; {expected}")
         line = f"{user}@{host}" if user else host
         if "slots" in row:
-            line += f" slots={parse_integer(slots) or 0}"
+            if (count := parse_integer(slots) or 0) < 1:
+                raise ConfigError(
+                    f'{table.at(at)}: its slots "{slots}" must be a whole number from 1.'
+                )
+            line += f" slots={count}"
         converted.append((table.lines[at], line))
     return converted
+
+
+def _has_further_column(text: str) -> bool:
+    """Return whether a heading of hosts stands beside another. A comment may have such words."""
+    return find_named_header(re.sub(r"(?m)#.*", "", text), COLUMNS, "host") is not None
 
 
 def _parse_line(line: str) -> list[tuple[str, int]]:

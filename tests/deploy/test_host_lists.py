@@ -138,3 +138,30 @@ def test_each_node_gets_its_gpus_its_cores_and_the_options(parse_request):
         "a-1": ("cuda:1", None, True),
         "b": ("cpu", "9100", False),
     }
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "host,notes\ngpu1,fast\ngpu2,spare\n",
+        "Our lab\n\nRemarks;Hostname\nfast, but loud;gpu1\n;gpu2\n",
+        "host notes\ngpu1 the fast one\ngpu2\n",
+        "# one host, and then another\ngpu1\ngpu2\n",
+    ],
+)
+def test_a_column_of_notes_names_no_host(text):
+    Path("hosts.csv").write_text(text)
+    assert read_host_list("hosts.csv") == {"gpu1": 1, "gpu2": 1}
+
+
+@pytest.mark.parametrize(
+    ("text", "problem"),
+    [
+        ("host,room\ngpu1,cellar\n", 'unknown column "room"'),
+        ("host,slots\ngpu1,four\n", 'line 2.*"four" must be a whole number'),
+    ],
+)
+def test_a_table_of_hosts_is_refused_with_its_cell(text, problem):
+    Path("hosts.csv").write_text(text)
+    with pytest.raises(ConfigError, match=problem):
+        read_host_list("hosts.csv")

@@ -239,7 +239,11 @@ def _parse_times(table: Table, *roles: str) -> list[list[float]]:
         for at, word in enumerate(table.column(role)):
             notation, seconds = _parse_time(word)
             if not notation or (notation.startswith("date") and role == "seconds"):
-                raise ConfigError(f'{table.at(at)}: its {role} "{word[:40]}" is not a time')
+                date = "" if role == "seconds" else ", or a date such as 2026-03-04 10:00:05"
+                raise ConfigError(
+                    f'{table.at(at)}: its {role} "{word[:40]}" is not a time. Write seconds, or '
+                    f"hours as 02:03:04{date}."
+                )
             if notation == "number" and abs(seconds) > MAX_TIME_S:
                 raise ConfigError(f"{table.at(at)}: its {role} is too large; times are in seconds")
             notations.setdefault(notation, word)
