@@ -401,11 +401,12 @@ class UnchangedScript:
 
     def _take_missed_step(self) -> None:
         """Pass without a gradient through a step that other ranks have taken."""
-        training = self._training
+        training = self._stepped
+        assert training is not None
         if self._phase is Phase.BETWEEN_STEPS:
             with self._being_busy(), unobserved():
                 training.begin_step()
-        for optimizer in training.optimizers:
+        for optimizer in training.list_unstepped():
             self._take_step(training.skip_step, optimizer, is_missed=True)
             if self._phase is Phase.BETWEEN_STEPS:
                 return

@@ -6,6 +6,7 @@ from typing import ClassVar
 
 import torch.distributed as dist
 from torch import Tensor
+from torch.optim import Optimizer
 
 from offbeat.core.errors import ConfigError
 from offbeat.runtime.distributed.torch_internals import get_version
@@ -31,26 +32,28 @@ class OwnGradient(Followed):
 
 
 class SkippedSteps:
-    """Follows the gradients of the ``parameters``, under the method with this ``name``."""
+    """Follows the script's gradients, under the method with this ``name``."""
 
-    def __init__(self, parameters: Sequence[Tensor], name: str) -> None:
-        self._parameters = parameters
+    def __init__(self, name: str) -> None:
         self._name = name
         self._witness: tuple[Tensor, int, int] | None = None  # a parameter, and its gradient's
         self._has_overflowed = False
         self._were_dropped: deque[bool] = deque(maxlen=WINDOW)
         self._idle_batches = self._missed_steps = 0  # since the script's last step
 
-    def end_backward(self) -> None:
-        """Note a gradient that DDP would have averaged."""
+    def end_backward(self, optimizers: Sequence[Optimizer]) -> None:
+        """Note a gradient that DDP would have averaged, for ``optimizers`` that are yet to step."""
+        parameters = [
+            p for one in optimizers for group in one.param_groups for p in group["params"]
+        ]
         self._idle_batches += 1
         self._release()
-        for p in self._parameters:
+        for p in parameters:
             if p.grad is not None:
                 self._witness = p, id(p.grad), get_version(p.grad)
                 break
         if sum(self._were_dropped) >= MAX_DROPPED:
-            OwnGradient.mark([p.grad for p in self._parameters if p.grad is not None])
+            OwnGradient.mark([p.grad for p in parameters if p.grad is not None])
 
     def _release(self) -> bool:
         """Make the gradients plain again, and return whether the script has read them."""

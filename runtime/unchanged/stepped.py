@@ -90,10 +90,7 @@ class SteppedTraining(ReplicaTraining):
             channel, model.list_shared_buffers, setup.round_steps, model_bytes
         )
         self.run_model = RunModel(replica, channel, board, self._turns, self._buffers)
-        optimized = set().union(*map(list_parameter_ids, optimizers))
-        self._skips = SkippedSteps(
-            [p for p in parameters.parameters() if id(p) in optimized], setup.name
-        )
+        self._skips = SkippedSteps(setup.name)
         self._still = self._hold_still_entries()
         self._kept: KeptState | None = None
         self._is_missed = False
@@ -135,7 +132,9 @@ class SteppedTraining(ReplicaTraining):
         edit, is_dropped = turns.decide(self.run_model.find_edit(), self._skips.take_dropped())
         kept = self._keep_state() if edit else None
         with self.run_model.postponing_load():
-            if is_dropped:
+            if is_dropped and self._board.own.is_stepping:  # another optimiser has begun the step
+                self._take_missed_step()
+            elif is_dropped:
                 turns.settle_dropped_gradient()
             if not (edit and turns.agree(Stage.REPLACED_WEIGHTS, edit == Edit.REPLACED)):
                 # A clamp may stand out on one rank alone, but a load must not.
@@ -175,7 +174,7 @@ class SteppedTraining(ReplicaTraining):
 
     def count_batch(self) -> None:
         """Note a backward pass that DDP would have averaged."""
-        self._skips.end_backward()
+        self._skips.end_backward(self.list_unstepped())
         self._turns.end_batch()
 
     def enter_call(self, has_all_ranks: bool) -> None:
@@ -186,6 +185,10 @@ class SteppedTraining(ReplicaTraining):
             self._turns.settle_dropped_gradient()
 
     # -- Steps -------------------------------------------------------------------------------------
+
+    def list_unstepped(self) -> list[Optimizer]:
+        """Return the optimisers that have yet to step in the current step."""
+        return self._replica.optimizers.list_unstepped()
 
     def note_graphs(self, modules: Sequence[nn.Module], optimizer: Optimizer) -> None:
         """Before an optimiser's step, note the ``modules`` that have had a forward pass.

@@ -208,6 +208,10 @@ class OptimizerSet:
         """Return the other optimisers that have yet to step, while that of ``number`` does."""
         return [one for key, one in self.in_use.items() if key not in {number, *self._stepped}]
 
+    def list_unstepped(self) -> list[Optimizer]:
+        """Return the optimisers that have yet to step in the model's current step."""
+        return [one for key, one in self.in_use.items() if key not in self._stepped]
+
     def count_call(self, number: int) -> bool:
         """Record that an optimiser has stepped, and return whether that ends the model's step."""
         is_repeated = number in self._stepped
