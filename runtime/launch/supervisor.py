@@ -220,7 +220,7 @@ class Supervisor:
         if self._exit_file:
             with suppress(OSError, KeyError):  # the signal has not come from launch.sh
                 return signal.Signals[
-                    Path(self._exit_file).with_suffix(".stop").read_text().strip()
+                    Path(self._exit_file).with_suffix(".stop").read_text("utf-8").strip()
                 ]
         return number
 

@@ -4,7 +4,7 @@ It may write in its own folders. In a cache it may add files, and change only wh
 what a library manages, since a variable such as HF_HOME may name a folder with checkpoints too.
 
 An audit hook sees Python's file operations, and ``torch.save`` and safetensors are wrapped. On
-Linux, Landlock confines compiled libraries to those folders, and subprocesses to a part of them.
+Linux, Landlock confines subprocesses, and also compiled libraries if no new folder is allowed.
 """
 
 import os
@@ -111,8 +111,8 @@ class WriteGuard:
         if find_spec("safetensors") is not None:
             self._guard_saving(import_module("safetensors"), "serialize_file", "filename")
         caches = self._make_caches()
-        if not self.adds_files:
-            system.restrict_writes([*self._own, *caches], self.makes_folders)
+        if not self.makes_folders:  # else it may also name a further cache while it runs
+            system.restrict_writes([*self._own, *caches])
         if system.can_restrict_writes():
             starters = [
                 (subprocess, "_fork_exec"),

@@ -29,13 +29,14 @@ import offbeat
 from offbeat.runtime.distributed import batch_timer
 
 case, notes, out, seed = sys.argv[1:5]
+os.environ["NOTES_CACHE"] = notes  # so that it may add files there
 torch.distributed.init_process_group("gloo")
 rank, size, now_s = offbeat.get_rank(), offbeat.get_world_size(), 0.0
 batch_timer.time = types.SimpleNamespace(perf_counter=lambda: now_s)
 assert seed == "0" and os.path.isdir(out) and sys.argv[5:] == ["a b", "{x}"]
 subprocess.Popen(["sleep", "1000"], start_new_session=True)
-subprocess.run(["touch", f"{notes}/started-{rank}-of-{size}"])
-atexit.register(subprocess.run, ["touch", f"{notes}/exited"])
+Path(notes, f"started-{rank}-of-{size}").touch()
+atexit.register(lambda: open(f"{notes}/exited", "w").close())
 os.makedirs(f"{notes}/new/folder", exist_ok=True)
 model = torch.nn.Linear(4, 3)
 model.bias.requires_grad = False
@@ -77,13 +78,14 @@ from offbeat.runtime.distributed import batch_timer
 from offbeat.runtime.distributed.peers import backend
 
 case, notes, out = sys.argv[1:4]
+os.environ["NOTES_CACHE"] = notes
 assert (case, os.environ["RANK"]) != ("fails early", "1"), "a mistake in the script"
 now_s = waited_s = 0.0
 batch_timer.time = types.SimpleNamespace(perf_counter=lambda: now_s + waited_s)
 backend.read_collective_s = lambda: waited_s
 dist.init_process_group("gloo")
 rank = dist.get_rank()
-atexit.register(subprocess.run, ["touch", f"{notes}/exited"])
+atexit.register(lambda: open(f"{notes}/exited", "w").close())
 model = torch.nn.Linear(4, 3)
 model.bias.requires_grad = False
 model = torch.nn.parallel.DistributedDataParallel(model)

@@ -192,8 +192,7 @@ def test_the_survivors_finish_with_one_model_and_all_samples(train, method, flee
     run = train(step, fleet=fleet, method=method, min_replicas=2)
     first, second = run.ranks
     assert_same_weights(first["weights"], second["weights"], 0)
-    undisturbed = train(step.partition("\n")[2], method=method).ranks[0]
-    assert first["loss"] < 1.1 * undisturbed["loss"]
+    assert first["loss"] < 0.9  # it begins at 1.4; the next test compares it with a whole fleet's
     assert first["sums"] == second["sums"] == [3, *11 * [4 if lost == 0 else 1]]
     assert sorted(first[2] + second[2]) == list(range(480))
     summary = run.summary
@@ -204,6 +203,18 @@ def test_the_survivors_finish_with_one_model_and_all_samples(train, method, flee
     assert (run.folder / "run" / "last_state.pt").exists() == (lost == 0)
     if lost == 0:
         assert_same_weights(read_last_state(run)["model"], dict(first["weights"]), 0)
+
+
+@pytest.mark.wide
+@pytest.mark.parametrize(
+    ("method", "epochs"),
+    [("allreduce", 3), ("motef-auto", 3), ("asgrad", 2), ("delayed-nesterov-auto", 2)],
+)
+def test_the_survivors_come_as_far_as_their_shares_of_a_step_allow(train, method, epochs):
+    """A server's method gives each worker a third of a step, so two make two epochs of three."""
+    reduced = train("die(2, 7)", method=method, min_replicas=2)
+    whole = train(setup=f"first = {3 - epochs}", method=method)
+    assert reduced.ranks[0]["loss"] < 1.02 * whole.ranks[0]["loss"]
 
 
 @pytest.mark.each(2)
