@@ -28,4 +28,6 @@ def ignore_closed_pipes() -> None:
             writer = _PipeWriter(stream.fileno(), "w", closefd=False)
             writer.name = f"<{name}>"
             wrapper = io.TextIOWrapper(writer, stream.encoding, stream.errors, write_through=True)
+            vars(wrapper)["mode"] = "w"
             setattr(sys, name, wrapper)
+            setattr(sys, f"__{name}__", wrapper)

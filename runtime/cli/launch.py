@@ -251,7 +251,9 @@ def launch(
         "metric": metric or None,
     }
     given = {key: value for key, value in options.items() if value is not None}
-    given["kind"] = kind = ScriptKind.PORTED if ddp is None else ScriptKind.UNCHANGED
+    kind = ScriptKind.PORTED
+    if ddp is not None:
+        given["kind"] = kind = ScriptKind.UNCHANGED
     check_method_options(given)
     release_torch_threads()
     if fleet is not None or hosts is not None or ddp is not None:

@@ -344,7 +344,10 @@ def test_all_files_that_an_experiment_reads_are_shipped(shape, tmp_path, monkeyp
     services = yaml.safe_load((tmp_path / "compose/compose.yaml").read_text())["services"]
     mount = {"type": "bind", "source": "./files", "target": "/files", "read_only": True}
     assert all(mount in service["volumes"] for service in services.values())
-    assert "\nCOPY files/ /files/\n" in (tmp_path / "kubernetes/Dockerfile").read_text()
+    assert (
+        "\nCOPY --chown=10001:10001 files/ /files/\n"
+        in (tmp_path / "kubernetes/Dockerfile").read_text()
+    )
     monkeypatch.chdir(tmp_path / "slurm")
     read_there = read(Path("experiment.toml"))[0].files()
     assert {tmp_path / "slurm" / "files" / one for one in found} == set(read_there)
