@@ -34,8 +34,7 @@ class ViewGuard(WriteGuard):
     """Makes a view's files private on demand. Unless it ``is_strict``, new ones may be anywhere."""
 
     def __init__(self, view: ProjectView, own_folders: list[str], is_strict: bool) -> None:
-        own = [view.root.parent, *map(Path, filter(None, own_folders))]
-        own += [Path(tempfile.gettempdir())] if is_strict else []
+        own = [Path(tempfile.gettempdir()), *map(Path, filter(None, own_folders))]
         super().__init__(own, view.root.parent, _refuse_write)
         self.makes_folders = self.adds_files = not is_strict
         self._view = view

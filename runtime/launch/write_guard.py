@@ -126,7 +126,7 @@ class WriteGuard:
     def on_event(self, event: str, arguments: tuple[Any, ...]) -> None:
         """Check the paths of an audit event."""
         if event == "open" and arguments[2] & (os.O_WRONLY | os.O_RDWR):
-            self._check_file(make_absolute(arguments[0]), not arguments[2] & os.O_TRUNC)
+            self._check_opened(make_absolute(arguments[0]), not arguments[2] & os.O_TRUNC)
         elif event in FILE_EVENTS:
             self._check_file(make_absolute(arguments[0]), keeps_contents=True)
         for name, folder in [(0, 2)] if event == "os.mkdir" else CHANGED_PATHS.get(event, ()):
@@ -141,6 +141,11 @@ class WriteGuard:
             self._check(real)
         elif not self._is_own(real):
             self._refuse(real)
+
+    def _check_opened(self, path: Path | None, keeps_contents: bool) -> None:
+        # The module tempfile announces its folder. A file with a name has an event of its own.
+        if path is not None and (self._is_own(path) or not path.is_dir()):
+            self._check_file(path, keeps_contents)
 
     def _check_file(self, path: Path | None, keeps_contents: bool) -> None:
         """Check a change of the file to which a path leads."""

@@ -125,7 +125,7 @@ class Launch:
             variables["PWD"] = str(directory)
             if "PYTHONPATH" in os.environ:
                 variables["PYTHONPATH"] = view.redirect(os.environ["PYTHONPATH"])
-        if not find_script_kind(table).wraps_optimizer:
+        if self.job.is_private:  # its guard lets it change any file in its temporary folder
             variables["TMPDIR"] = system.make_socket_folder()
             resources.callback(shutil.rmtree, variables["TMPDIR"], ignore_errors=True)
             kernels = Path(tempfile.gettempdir(), f"torchinductor_{getpass.getuser()}")

@@ -49,6 +49,7 @@ CASES = {
     "os.mkdir(root / 'outputs')": "allowed",
     "open(scratch / 'part', 'w'); os.rename(scratch / 'part', scratch / 'run/data')": "allowed",
     "open(scratch / 'hub/models--a--b/refs/main', 'w')": "allowed",
+    "import tempfile; tempfile.NamedTemporaryFile(dir=scratch).close()": "allowed",
     "open(root / 'outputs/log', 'w')": "refused",
     "torch.save(1, other / 'last.pt')": "refused",
     "torch.save(1, f='../other/last.pt')": "refused",
