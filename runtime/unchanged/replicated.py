@@ -43,7 +43,8 @@ class ReplicaTraining(Training):
         self._stepped = stepped
         self._records = records
         algorithm, topology, options = arguments
-        buffers = [(buffer, buffer.clone()) for buffer in model.buffers()]
+        # Through .data, since a wrapper that has already run may have saved them for backward().
+        buffers = [(buffer.data, buffer.clone()) for buffer in model.buffers()]
         for number, optimizer in enumerate(stepped):
             self._replica = open_replica(model, optimizer, algorithm, topology, group, options)
             self._replica.optimizers.add(number, optimizer)

@@ -279,7 +279,7 @@ class SteppedTraining(ReplicaTraining):
             if can_communicate and self.is_asynchronous:  # its last rounds need the method's scale
                 replica.synchronize(checks_model=False)
             self._scales.close()
-            buffers = [(buffer, buffer.clone()) for buffer in self.model.buffers()]
+            buffers = [(buffer.data, buffer.clone()) for buffer in self.model.buffers()]
             replica.close()
             for buffer, value in buffers:  # which that has averaged
                 buffer.copy_(value)
