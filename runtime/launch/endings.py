@@ -43,7 +43,7 @@ class RunEnd:
         self._due_s = math.inf
 
     def needs_all(self) -> None:
-        """Note that the run has not begun, which takes every machine."""
+        """Note that the run has not started, which takes every machine."""
         self._spare = 0
 
     def list_failed(self) -> list[str]:

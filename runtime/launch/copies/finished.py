@@ -1,8 +1,8 @@
 """Finds out which files an unchanged script has finished writing, from its supervisor.
 
-A file is finished once it is closed and the script has begun a further step. A checkpoint's files
+A file is finished once it is closed and the script has started a further step. A checkpoint's files
 are written between the same two steps, so they are finished together. If a thread writes them in
-the background, each waits for those of its folder that were begun with it.
+the background, each waits for those of its folder that were started with it.
 """
 
 import os
@@ -109,15 +109,15 @@ class FinishedFiles:
                 last = Pending(version, self._scans, mark_ns, True)
             is_growing = has_changed or place in opened or version.time_ns >= mark_ns
             self._pending[place] = last._replace(version=version, is_growing=is_growing)
-        begun: dict[str, int] = {}  # by folder, the latest scan at which a growing file was new
+        started: dict[str, int] = {}  # by folder, the latest scan at which a growing file was new
         for place, one in self._pending.items():
             if one.is_growing:
                 folder = os.path.dirname(place)
-                begun[folder] = max(begun.get(folder, -1), one.scan)
+                started[folder] = max(started.get(folder, -1), one.scan)
         complete = {
             place: one.version
             for place, one in self._pending.items()
-            if begun.get(os.path.dirname(place), -1) < one.scan - 1
+            if started.get(os.path.dirname(place), -1) < one.scan - 1
         }
         self._publish(written, complete)
 
@@ -145,10 +145,10 @@ class FinishedFiles:
         """Return the files of the saves in which the script was interrupted."""
         opened, end_ns = self._to_places(interruption.paths), interruption.time_ns
         logs = {place for place, one in self._pending.items() if one.mark_ns < mark_ns}
-        begun = {p for p, one in late.items() if p in opened or one.time_ns <= end_ns} - logs
-        cut = {p for p in begun if p in opened or late[p].time_ns > end_ns - CUT_NS}
+        started = {p for p, one in late.items() if p in opened or one.time_ns <= end_ns} - logs
+        cut = {p for p in started if p in opened or late[p].time_ns > end_ns - CUT_NS}
         folders = set(map(os.path.dirname, cut))
-        return {place for place in begun if os.path.dirname(place) in folders}
+        return {place for place in started if os.path.dirname(place) in folders}
 
 
 @contextmanager

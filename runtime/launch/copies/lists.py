@@ -48,7 +48,7 @@ class Version(NamedTuple):
 
     @property
     def in_seconds(self) -> tuple[int, int]:
-        """Its size and its time, as in the list of sent files."""
+        """The file's size and time, as in the list of sent files."""
         return self.size, self.time_ns // 10**9
 
 
@@ -109,7 +109,7 @@ class CopyLists:
         self._sent.write_bytes(os.fsencode("".join(f"{s} {t} {place}\0" for s, t, place in rows)))
 
     def read_finished_so_far(self) -> Finished:
-        """Return that list, which is empty until the supervisor has begun it."""
+        """Return that list, which is empty until the supervisor has started it."""
         return read_list(self._finished, Finished)
 
     def read_finished(self) -> Finished:

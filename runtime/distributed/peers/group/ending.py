@@ -109,7 +109,7 @@ class MachineEnding:
         self._wake()
 
     def wait(self) -> None:
-        """Return once the state is saved, if that has begun."""
+        """Return once the state is saved, if that has started."""
         if self._thread is not None:
             self._thread.join()
 
