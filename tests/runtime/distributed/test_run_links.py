@@ -49,7 +49,8 @@ def machines(exit_codes):
     """Return the links of three machines whose run has formed."""
     inboxes, machines = [deque() for _ in NAMES], []
     for index in range(3):
-        machine = run_links.RunLinks(LaunchSettings(NAMES, [], [1] * 3, index, "", 1), "")
+        launch = LaunchSettings(NAMES, [], [1] * 3, index, "", 1)
+        machine = run_links.RunLinks(launch, run_links.Greeting())
         machine.links = HeldLinks(index, inboxes, machine._read_inputs)
         machines.append(machine)
         inboxes[index] += [LinkEvent(peer, True) for peer in range(3) if peer != index]
