@@ -5,7 +5,9 @@ A run records the version in ``experiment.toml``, so that it keeps the numbering
 Version 1 numbers networkx nodes in insertion order, ignores self-loop weights, pairs data, traces
 and graphs by position, and keeps spaces and Unicode forms in names apart. Version 2 guesses where a
 table is ambiguous: any " #" starts a comment, edge lists are undirected, and day numbers are
-seconds. Version 3 is described in the manual's pages on graphs and data.
+seconds. Version 3 lets stray quotation marks swallow rows, takes the column "Unnamed: 0" and a
+total outside the first column for data, and accepts weighted edges that cannot mix and Slurm jobs
+without a state. Version 4 is described in the manual's pages on graphs and data.
 """
 
 from collections.abc import Iterator
@@ -17,7 +19,8 @@ from offbeat.core.errors import ConfigError
 KEY = "input_rules"  # in experiment.toml and study.toml
 LEGACY = 1
 GUESSING = 2
-CURRENT = 3
+LENIENT = 3
+CURRENT = 4
 
 _VERSION = ContextVar("input_rules", default=CURRENT)
 
@@ -35,6 +38,11 @@ def is_legacy() -> bool:
 def refuses_ambiguity() -> bool:
     """Return whether an ambiguous table is refused, and not guessed at as by versions 1 and 2."""
     return _VERSION.get() > GUESSING
+
+
+def is_lenient() -> bool:
+    """Return whether a stored run keeps the misreadings that version 4 has corrected."""
+    return _VERSION.get() <= LENIENT
 
 
 @contextmanager

@@ -17,6 +17,7 @@ from typing import NamedTuple
 from offbeat.core import input_rules
 from offbeat.core.errors import ConfigError
 from offbeat.core.names import normalize_name
+from offbeat.core.quotes import check_quotes
 from offbeat.core.text_files import read_text
 
 NUMBER = re.compile(r"[+-]?(?:\d+(?:\.\d*)?|\.\d+)(?:[eE][+-]?\d+)?", re.ASCII)
@@ -264,6 +265,7 @@ def read_table(path: str | Path, roles: Roles, text: str | None = None, sole: st
     header = find_named_header(text, roles, sole)
     lines = text.split("\n")
     first, delimiter = header[:2] if header else (1, _find_delimiter(path, lines))
+    check_quotes(path, text, delimiter, first)
     try:
         *rows, (_, end) = split_rows([*lines[first - 1 :], "END"], delimiter, first)
     except csv.Error as error:

@@ -30,7 +30,7 @@ from offbeat.topologies.formats import (
     is_doubly_stochastic,
     parse_metis,
 )
-from offbeat.topologies.weights import Weights
+from offbeat.topologies.weights import TOLERANCE, Weights
 
 COLUMNS = {
     "source": ("source", "src", "from", "fromnodeid", "i", "u", "node1"),
@@ -40,8 +40,10 @@ COLUMNS = {
 }
 USE_METROPOLIS = 'set weights = "metropolis"'
 IGNORE_WEIGHTS = f"if the weights are not mixing weights, {USE_METROPOLIS}"
+USE_DIRECTED = "if each line is one direction, set directed=true"
 ATTRIBUTES = re.compile(r"(?m)^([^{\n]*+)(\{.*\})[ \t]*$")  # as networkx writes them
 DECLARES_DIRECTED = re.compile(r"(?m)^(% *asym|# Directed graph)\b")  # as KONECT and SNAP do
+IS_LIST = "is_list"  # an attribute of a graph whose file does not specify the directions
 
 Edge = tuple[Hashable, Hashable, dict[str, object]]
 
@@ -84,6 +86,8 @@ def file(
         if weights is None and _has_weights(graph):
             weights = "attribute"
             advice = f"; {IGNORE_WEIGHTS}"
+            if directed is None and graph.graph.get(IS_LIST) and not graph.is_directed():
+                advice += f"; {USE_DIRECTED}"
         rule = "metropolis" if weights is None and not graph.is_directed() else weights
         return from_networkx(graph, rule, allow_disconnected=allow_disconnected)
     except ConfigError as error:
@@ -157,6 +161,7 @@ def _orient(
                 "if each line is one direction, or directed=false if it means both."
             )
     graph = nx.MultiDiGraph() if directed else nx.MultiGraph()
+    graph.graph[IS_LIST] = True
     graph.add_nodes_from(nodes)
     graph.add_edges_from(edges)
     return graph
@@ -209,7 +214,27 @@ def _parse_table(
         attributes = [{"weight": number} for number in table.numbers("weight")]
     edges = zip(src, dst, attributes or repeat({}), strict=False)
     nodes = names if count is None else complete_nodes(names, count)
-    return _orient(nodes, ((names[i], names[j], data) for i, j, data in edges), text, directed)
+    graph = _orient(nodes, ((names[i], names[j], data) for i, j, data in edges), text, directed)
+    if weights in (None, "attribute") and directed is None and attributes:
+        _check_undirected_weights(graph, pairs=set(zip(src, dst, strict=True)))
+    return graph
+
+
+def _check_undirected_weights(graph: nx.Graph, pairs: set[tuple[int, int]]) -> None:
+    """Refuse a list of single directions whose weights mix only if it is read as directed."""
+    if input_rules.is_lenient() or any((j, i) in pairs for i, j in pairs if i != j):
+        return
+    others = nx.Graph([(i, j, data) for i, j, data in graph.edges(data=True) if i != j])
+    if graph.is_directed() or not others:
+        return
+    if not all(isinstance(weight, int | float) for *_, weight in others.edges(data="weight")):
+        return
+    sums = [total for _, total in others.degree(weight="weight")]
+    if np.allclose(sums, 1, 0, TOLERANCE) and nx.is_bipartite(others):
+        raise ConfigError(
+            "cannot mix if each line means both directions: no node keeps any of its value, so "
+            f"two halves swap theirs for ever; {USE_DIRECTED}; {IGNORE_WEIGHTS}"
+        )
 
 
 def _check_first_line(table: Table, names: list[str], rest: set[int], pair: set[int]) -> None:

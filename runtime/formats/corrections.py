@@ -392,6 +392,12 @@ CORRECTIONS = (
     ),
     Correction(10, "motef's presets now derive another gamma, which is stable", _derives_gamma),
     Correction(11, "two bits now feed back the errors of SGD and Muon", _feeds_back_two_bits),
+    Correction(
+        11,
+        'the column "Unnamed: 0" of a CSV file is no longer a feature',
+        _uses("csv", "tsv"),
+        spares_stored_runs=True,
+    ),
 )
 
 

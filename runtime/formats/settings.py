@@ -81,4 +81,10 @@ def _upgrade_2_to_3(table: Table) -> None:
     _keep_drift_uncorrected(table)
 
 
-MIGRATIONS = {1: _upgrade_1_to_2, 2: _upgrade_2_to_3}
+def _upgrade_3_to_4(table: Table) -> None:
+    """Format 3 is that of 0.11, which misread some tables."""
+    if table.get("files"):
+        table.setdefault(input_rules.KEY, input_rules.LENIENT)
+
+
+MIGRATIONS = {1: _upgrade_1_to_2, 2: _upgrade_2_to_3, 3: _upgrade_3_to_4}

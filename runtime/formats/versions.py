@@ -8,7 +8,7 @@ from typing import Any
 from offbeat.core.errors import StorageError
 
 CHECKPOINT_FORMAT = 8
-RUN_FORMAT = 3
+RUN_FORMAT = 4
 STUDY_FORMAT = 2
 LAUNCH_STATE_FORMAT = 5
 HOSTS_LAUNCH_FORMAT = 2  # of ssh/launch.toml, by which offbeat launch --hosts attaches

@@ -279,6 +279,17 @@ def test_a_run_keeps_its_reading_of_a_list_that_declares_its_edges_directed(stor
     assert api.load_experiment(folder).topology.graph(0).is_directed()
 
 
+@pytest.mark.parametrize(("release", "format_"), [("4a0be34a/tables", 3), ("0.12.0.dev/tables", 4)])
+def test_a_run_keeps_its_reading_of_a_saved_index(stored, release, format_):
+    expected, folder = EXPECTED[release]["saved-index"], stored(release, "runs/saved-index")
+    assert tomllib.loads((folder / "experiment.toml").read_text())["format"] == format_
+    offbeat.resume(folder, overrides=["stop.steps=30"], progress=False)  # writes today's format
+    continued = offbeat.resume(folder, overrides=expected["overrides"], progress=False)
+    assert_same_model(continued.x, expected["continued"]["x"])
+    new = offbeat.run('logistic("~/indexed.csv")', "pure", 4, stop={"steps": 1}, progress=False)
+    assert (len(continued.x) > len(new.x)) == (format_ == 3)
+
+
 @pytest.mark.parametrize("release", ["4b9d885", "4edfb115"])
 @pytest.mark.parametrize("name", ["muloco-compressor", "diloco-gradient-work"])
 def test_a_retired_method_continues_twice_but_starts_no_new_run(stored, release, name):

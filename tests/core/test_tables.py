@@ -14,6 +14,7 @@ from offbeat.deploy.remote.host_lists import read_host_list
 from offbeat.runtime.cli.commands import app
 from offbeat.topologies import TOPOLOGIES
 from offbeat.workers.data import load
+from offbeat.workers.data.csv_files import read_frame
 from offbeat.workers.fleet.traces import recorded_times
 
 
@@ -185,7 +186,7 @@ def test_a_run_of_format_2_continues_with_the_graph_and_times_that_it_was_made_w
     )
     app(["run", "e.toml", "--out", "run"], standalone_mode=False)
     stored = Path("run/experiment.toml")
-    text = stored.read_text().replace("format = 3", "format = 2")
+    text = stored.read_text().replace("format = 4", "format = 2")
     stored.write_text(text.replace("input_rules = 2\n", ""))
     resumed = offbeat.resume("run", overrides=["stop.steps=6"])
     graph = nx.Graph(ARCS)
@@ -212,3 +213,27 @@ def test_a_table_of_hosts_has_users_but_no_unknown_columns():
     assert read_host_list(str(save("user,host\nops,gpu1\n,gpu2\n"))) == {"ops@gpu1": 1, "gpu2": 1}
     with pytest.raises(ConfigError, match='unknown column "port"'):
         read_host_list(str(save("host,slots,port\ngpu1,2,22\n")))
+
+
+@pytest.mark.parametrize("saves", [1, 2, 3])
+def test_an_index_that_pandas_has_saved_again_is_no_feature(saves):
+    part = pd.DataFrame({"x": [0.5, 1.5, 2.5], "label": ["a", "b", "a"]})
+    pd.concat([part, part]).to_csv("t.csv")
+    for _ in range(saves):
+        pd.read_csv("t.csv").to_csv("t.csv", index=saves > 1)
+    assert list(read_frame(Path("t.csv"), ",", None)) == ["x", "label"]
+
+
+@pytest.mark.parametrize("last", ["Total,2.0,", ",2.0,Total", "3,2.0,TOTAL:"])
+def test_a_total_is_no_class_in_any_column(last):
+    with pytest.raises(ConfigError, match="summarises the others"):
+        load(str(save(f"n,x,label\n1,0.5,a\n2,1.5,b\n{last}\n")))
+
+
+@pytest.mark.parametrize("weight", [0.5, 0.7])
+def test_weights_that_mix_only_in_one_direction_need_directed(weight):
+    path = save("".join(f"{k},{(k + 1) % 4},{weight}\n" for k in range(4)))
+    with pytest.raises(ConfigError, match="set directed=true"):
+        TOPOLOGIES["file"](path)
+    matrix = TOPOLOGIES["file"](path, directed=True).matrix().toarray()
+    np.testing.assert_allclose(np.linalg.matrix_power(matrix, 200), 0.25)

@@ -8,7 +8,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from offbeat.core.errors import ConfigError
-from offbeat.core.input_rules import is_legacy, refuses_ambiguity
+from offbeat.core.input_rules import is_legacy, is_lenient, refuses_ambiguity
+from offbeat.core.quotes import check_quotes
 from offbeat.core.tables import (
     DECIMAL_COMMA,
     NUMBER,
@@ -29,6 +30,9 @@ MISSING = (
     *("", "NA", "N/A", "n/a", "<NA>", "#NA", "#N/A", "#N/A N/A", "NULL", "null"),
     *("NaN", "nan", "-NaN", "-nan", "1.#IND", "-1.#IND", "1.#QNAN", "-1.#QNAN"),
 )
+SAVED_INDEX = re.compile(
+    r"Unnamed: \d+(\.\d+)*", re.IGNORECASE
+)  # what pandas calls a nameless column
 FLAGS = {"true": True, "false": False}
 
 
@@ -47,6 +51,7 @@ def read_frame(path: Path, separators: Sequence[str], target: str | None) -> "pd
 
     text = read_text(path)
     line, separator, names = _locate_header(path, text, separators, target)
+    check_quotes(path, text, separator, line)
     # Blank the titles, and then the rows of empty cells. pandas skips blank lines but counts them,
     # so its error messages have the file's line numbers.
     text = "\n" * (line - 1) + text.split("\n", line - 1)[-1]
@@ -66,18 +71,44 @@ def read_frame(path: Path, separators: Sequence[str], target: str | None) -> "pd
         raise ConfigError(f"{path}: its rows have more values than its header has names") from None
     except ValueError as error:  # pandas' errors derive from it
         raise ConfigError(f"{path}: cannot be read: {str(error).strip()}") from None
-    kept = [at for at, name in enumerate(names) if name or frame.iloc[:, at].notna().any()]
-    if not names[kept[0]] and is_index([str(cell) for cell in frame.iloc[:, kept[0]]]):
-        del kept[0]
+    if not is_lenient():
+        _check_last_row(path, frame)
+    kept = _list_data_columns(frame, names, target)
     frame = frame.iloc[:, kept]
     frame.columns = pandas.Index([names[at] for at in kept])
-    first_cells = [str(cell).strip() for cell in frame.iloc[:, 0]]
-    is_summary = first_cells and SUMMARY.fullmatch(first_cells[-1])
-    if is_summary and first_cells.count(first_cells[-1]) == 1 and refuses_ambiguity():
-        raise ConfigError(f'{path}: its row "{first_cells[-1]}" summarises the others. Remove it.')
+    if is_lenient() and refuses_ambiguity():
+        _check_last_row(path, frame.iloc[:, :1])
     if not is_legacy():  # a run stored under the first input rules keeps pandas' own types
         _convert_text(path, frame, separator)
     return frame
+
+
+def _list_data_columns(frame: "pd.DataFrame", names: list[str], target: str | None) -> list[int]:
+    """Return the places of all columns but empty ones and indices, unless they have a name."""
+
+    def is_saved_index(name: str) -> bool:
+        is_target = name.casefold() == str(target).casefold()
+        return bool(SAVED_INDEX.fullmatch(name)) and not (is_target or is_lenient())
+
+    def has_data(at: int) -> bool:
+        cells = frame.iloc[:, at]
+        if not is_saved_index(names[at]):
+            return bool(names[at] or cells.notna().any())
+        # The index of joined tables repeats its numbers.
+        return bool(cells.notna().any()) and not cells.astype(str).str.isdecimal().all()
+
+    kept = list(filter(has_data, range(len(names))))
+    if kept and not names[kept[0]] and is_index([str(cell) for cell in frame.iloc[:, kept[0]]]):
+        del kept[0]
+    return kept
+
+
+def _check_last_row(path: Path, frame: "pd.DataFrame") -> None:
+    """Refuse a last row with a word such as "Total" that no other row has in that column."""
+    for _, cells in frame.select_dtypes(exclude="number").items():
+        word = str(cells.iloc[-1]).strip() if len(cells) else ""
+        if SUMMARY.fullmatch(word) and (cells.astype(str).str.strip() == word).sum() == 1:
+            raise ConfigError(f'{path}: its row "{word}" summarises the others. Remove it.')
 
 
 def _locate_header(path: Path, text: str, separators: Sequence[str], target: str | None) -> Header:

@@ -17,7 +17,6 @@ import math
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from datetime import UTC, datetime
-from functools import cache
 from itertools import pairwise
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -25,9 +24,8 @@ from typing import Any, NamedTuple
 from offbeat.core.errors import CodeForbidden, ConfigError
 from offbeat.core.host_ranges import count_hosts, expand_hosts
 from offbeat.core.imports import forbid_code
-from offbeat.core.input_rules import is_legacy, refuses_ambiguity
+from offbeat.core.input_rules import is_legacy, is_lenient, refuses_ambiguity
 from offbeat.core.limits import check_limit, parse_json
-from offbeat.core.logs import log
 from offbeat.core.names import list_names, match_names, warn_of_similar_names
 from offbeat.core.tables import (
     NUMBER,
@@ -288,8 +286,11 @@ def _parse_slurm(path: Path, text: str) -> Table:
     names = [name.casefold() for name in jobs.header]
     if jobs.delimiter == " " or not {"jobid", "nodelist", "start", "end"} <= set(names):
         raise ConfigError(f"{path}: lacks columns or their delimiters; write it with {SACCT}")
-    if "state" not in names and not is_legacy():
-        _warn_of_missing_state(path)
+    if "state" not in names and not is_lenient():
+        raise ConfigError(
+            f"{path}: has no column State, so jobs that failed early would count as fast ones; "
+            f"write it with {SACCT}"
+        )
     completed = []
     count = 0
     for line, cells in zip(jobs.lines, jobs.rows, strict=True):
@@ -311,15 +312,6 @@ def _parse_slurm(path: Path, text: str) -> Table:
             table.lines.append(line)
             table.rows.append([node, *dates])
     return table
-
-
-@cache  # a trace is read several times
-def _warn_of_missing_state(path: Path) -> None:
-    log.warning(
-        "%s: has no column State, so jobs that failed early count as fast ones. Write it with %s",
-        path,
-        SACCT,
-    )
 
 
 def _parse_swf(path: Path, text: str) -> Table:

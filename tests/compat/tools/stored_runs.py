@@ -368,6 +368,7 @@ def list_special_runs():
     yield "two-bits", two_bits | {"optimizer": "SGD(lr=0.02, momentum=0.9)"}
     yield "ambiguous-edges", {"algorithm": "dsgd", "topology": 'file("~/edges.csv")'}
     yield "directed-edges", {"algorithm": "gradient-push", "topology": 'file("~/arcs.txt")'}
+    yield "saved-index", {"task": 'logistic("~/indexed.csv", batch=4)', "algorithm": "pure"}
     yield "data-file", {"task": 'logistic("~/samples.svm", batch=4)', "algorithm": "pure"}
     real = {"engine": "zmq", "pace": 0.002, "fleet": {"workers": 2, "speeds": "1..2"}}
     yield "zmq", local | real
@@ -623,6 +624,8 @@ def main(only):
     Path("model.py").write_text(MODEL)
     rows = [f"{i % 2} 1:{i % 2 + i / 50} 2:{i % 3} 3:1\n" for i in range(24)]
     Path("samples.svm").write_text("".join(rows))
+    rows = [f"{i},{i % 2 + i / 50},{i % 3},{i % 2}\n" for i in range(24)]
+    Path("indexed.csv").write_text("".join(["Unnamed: 0,a,b,label\n", *rows]))  # data up to rules 3
     Path("edges.csv").write_text("0,1\n1,0\n1,2\n2,3\n3,0\n")  # only one edge goes both ways
     Path("arcs.txt").write_text("# Directed graph\n0 1\n1 2\n2 3\n3 0\n")  # from input rules 3 on
     lines = [f"{json.dumps(name)}: {json.dumps(run)}" for name, run in store_runs(only).items()]

@@ -79,7 +79,9 @@ def test_oversize_experiments_are_refused(table, message):
 def test_oversize_files_are_refused(text, message):
     Path("e.toml").write_text(text)
     Path("wide.svm").write_text("1 1:1 2000000000:1\n-1 2:1\n" * 20)
-    Path("t.txt").write_text("JobID|NodeList|Start|End\n1|a[0-999999]b[0-999999]|1|2\n")
+    Path("t.txt").write_text(
+        "JobID|NodeList|Start|End|State\n1|a[0-999999]b[0-999999]|1|2|COMPLETED\n"
+    )
     with pytest.raises(ConfigError, match=message):
         read(Path("e.toml"))
 

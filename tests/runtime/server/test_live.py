@@ -359,7 +359,7 @@ def test_moments_survive_a_process_only_if_they_are_recorded(kept, tmp_path):
 def test_an_old_run_folder_without_the_moments_option_records_them(tmp_path):
     run("pure", here(), f"{N} 1.0", **LIVE, record={"moments": True}, folder=tmp_path)
     file = tmp_path / "experiment.toml"
-    file.write_text(file.read_text().replace("moments = true\n", "").replace("format = 3\n", ""))
+    file.write_text(file.read_text().replace("moments = true\n", "").replace("format = 4\n", ""))
     assert without_moments(offbeat.resume(tmp_path, overrides=["stop.steps=200"])) == []
 
 

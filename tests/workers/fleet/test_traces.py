@@ -99,7 +99,10 @@ def test_shuffled_rows_are_the_same_fleet(tmp_path):
             "JobID  NodeList  Start\n------ -------- -----\n",
             "write it with TZ=UTC sacct --parsable2",
         ),
-        ("JobID|NodeList|Start|End\n1.0|a|2026-01-01|2026-01-02\n", "no job that began and ended"),
+        (
+            "JobID|NodeList|Start|End|State\n1.0|a|2026-01-01|2026-01-02|COMPLETED\n",
+            "no job that began and ended",
+        ),
         ("JobID|NodeList|Start|End\n1|a|b|c|d\n", "has 5 columns, and line 1 has 4"),
         ("; log\n1 2 3\n", "which has 18 numbers"),
         ("1 0 5 30 1 -1 -1 1 -1 -1 1 -1 -1 -1 -1 -1 -1 -1\n", "no job has a user id"),
@@ -132,8 +135,10 @@ def test_jobs_that_did_not_complete_are_left_out(tmp_path, caplog):
         assert len(recorded_times(path, 1)[0]) == 6
 
     path.write_text("\n".join([header, *rows]))
-    assert len(recorded_times(path, 1)[0]) == 6
-    assert "no column State, so jobs that failed early count as fast" in caplog.text
+    with pytest.raises(ConfigError, match=r"no column State.*Start,End,State"):
+        recorded_times(path, 1)
+    with input_rules.use(input_rules.LENIENT):
+        assert len(recorded_times(path, 1)[0]) == 6
 
     jobs = [f"1 0 0 {9 - status} 1 -1 -1 1 -1 -1 {status} 7" + " -1" * 6 for status in (0, 1, 5)]
     path.write_text("\n".join(jobs))
