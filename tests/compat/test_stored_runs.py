@@ -286,7 +286,9 @@ def test_a_run_keeps_its_reading_of_a_saved_index(stored, release, format_):
     offbeat.resume(folder, overrides=["stop.steps=30"], progress=False)  # writes today's format
     continued = offbeat.resume(folder, overrides=expected["overrides"], progress=False)
     assert_same_model(continued.x, expected["continued"]["x"])
-    new = offbeat.run('logistic("~/indexed.csv")', "pure", 4, stop={"steps": 1}, progress=False)
+    new = offbeat.run(
+        'logistic("~/indexed.csv", target="label")', "pure", 4, stop={"steps": 1}, progress=False
+    )
     assert (len(continued.x) > len(new.x)) == (format_ == 3)
 
 

@@ -368,7 +368,10 @@ def list_special_runs():
     yield "two-bits", two_bits | {"optimizer": "SGD(lr=0.02, momentum=0.9)"}
     yield "ambiguous-edges", {"algorithm": "dsgd", "topology": 'file("~/edges.csv")'}
     yield "directed-edges", {"algorithm": "gradient-push", "topology": 'file("~/arcs.txt")'}
-    yield "saved-index", {"task": 'logistic("~/indexed.csv", batch=4)', "algorithm": "pure"}
+    yield (
+        "saved-index",
+        {"task": 'logistic("~/indexed.csv", target="label", batch=4)', "algorithm": "pure"},
+    )
     yield "data-file", {"task": 'logistic("~/samples.svm", batch=4)', "algorithm": "pure"}
     real = {"engine": "zmq", "pace": 0.002, "fleet": {"workers": 2, "speeds": "1..2"}}
     yield "zmq", local | real
