@@ -233,7 +233,8 @@ class UnchangedProcess:
             return
         if self._launch.uses_own_backend and isinstance(error, RuntimeError):
             links.wait_for_cause()  # gloo's and NCCL's errors name no machine
-        if links.losses.suspected and isinstance(error, Exception):  # it may lack rank 0's file
+        # It may lack rank 0's file. A distributed checkpoint's error is no Exception.
+        if links.losses.suspected and not isinstance(error, KeyboardInterrupt):
             links.ending.save_state(lambda: None)
         why = str(error) if isinstance(error, OffbeatError) else repr(error)
         links.announce_failure(getattr(error, "exit_code", 1), why)

@@ -22,6 +22,7 @@ from offbeat.runtime.distributed.torch_internals import (
     list_tensors,
     wrap_attribute,
 )
+from offbeat.runtime.unchanged.checkpoint_plans import write_on_first_rank
 
 HABIT_STEPS = 3  # a look is habitual if so many steps before this one have had it, or all of them
 
@@ -176,19 +177,11 @@ def _save(save: Any, obj: object, *given: Any, **named: Any) -> Any:
     return save(obj, *given, **named)
 
 
-def _plan_checkpoint(plan: Any, planner: Any, *given: Any, **named: Any) -> Any:
-    """Let rank 0 write all that the ranks share by name, since their moments may differ."""
-    planner.dedup_save_to_lowest_rank |= bool(_open)
-    return plan(planner, *given, **named)
-
-
 @cache
 def _patch_torch() -> None:
-    from torch.distributed.checkpoint import DefaultSavePlanner
-
     wrap_attribute(nn.Module, "train", _set_mode)
     wrap_attribute(nn.Module, "__getstate__", _copy_module)
     wrap_attribute(nn.Module, "state_dict", _read_state)
     wrap_attribute(nn.Module, "load_state_dict", _load_state)
     wrap_attribute(torch, "save", _save)
-    wrap_attribute(DefaultSavePlanner, "create_global_plan", _plan_checkpoint)
+    write_on_first_rank(lambda: bool(_open))  # the ranks' moments may differ

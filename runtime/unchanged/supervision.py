@@ -19,6 +19,7 @@ from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings
 from offbeat.runtime.distributed.torch_internals import wrap_attribute
 from offbeat.runtime.run.loop_folder import name_state_folder
 from offbeat.runtime.unchanged import resuming
+from offbeat.runtime.unchanged.checkpoint_plans import write_on_first_rank
 from offbeat.runtime.unchanged.last_state import LastState
 from offbeat.runtime.unchanged.loaders import LoaderPass
 from offbeat.runtime.unchanged.lost_samples import LostSamples
@@ -51,6 +52,8 @@ class Supervision:
         self.is_repeat = has_restarted or has_records or launch.is_continued
         self._script = os.getpid(), threading.get_ident()
         wrap_attribute(torch, "save", self._save)
+        if not launch.needs_all_machines:
+            write_on_first_rank(lambda: True)
 
     def _save(self, save: Callable[..., None], *given: Any, **named: Any) -> None:
         save(*given, **named)

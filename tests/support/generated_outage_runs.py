@@ -37,7 +37,7 @@ from offbeat.runtime.launch.start_method import PRELOADED
 METHODS = {"allreduce": None, "allreduce(compressor=int4)": None, **generated_core_runs.METHODS}
 BATCH_S = 0.1
 # What a script cannot do without a certain rank: receive from it, or load the file that it saves.
-NEEDS_A_RANK = r"needs the values of rank|FileNotFoundError|CheckpointException"
+NEEDS_A_RANK = r"needs the values of rank|FileNotFoundError"
 
 
 class Case(NamedTuple):

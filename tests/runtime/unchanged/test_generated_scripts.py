@@ -51,6 +51,12 @@ def test_rare_combinations_of_the_core_methods(seed):
 
 
 @pytest.mark.wide
+@pytest.mark.parametrize("seed", [1039])
+def test_rare_combinations_with_outages(seed):
+    assert not check_seeds(seed, 1, generated_outage_runs).get("faults")
+
+
+@pytest.mark.wide
 def test_some_scripts_on_this_torch():
     assert check_seeds(40, 10)["without balance"]
 
