@@ -33,6 +33,9 @@ def make_launch_settings(hosts: Hosts, name: str, processes: int, **given: Any) 
         computers = [host.address for host in hosts.hosts for _ in range(host.slots)]
         given |= {"computers": computers, "save_every_s": 0.0}
         defaults["min_replicas"] = len(nodes)
+        # A rehearsal on localhost runs whatever an emulation runs.
+        is_local = all(keys.loopback(one.endpoint) for one in nodes)
+        defaults["maps_devices"] = is_local and not hosts.through
         given["max_batch"] = next(
             one.max_batch or 0 for one in hosts.hosts if one.name == node.host
         )

@@ -1,6 +1,7 @@
 """Finds a script's models and optimisers, and starts the training that its method needs."""
 
 import gc
+import sys
 import weakref
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -88,6 +89,12 @@ class Takeover:
 
     def refuse(self, problem: str) -> None:
         """Raise ConfigError for what only "ddp" can run. With that method, only record it."""
+        if problem is NO_WRAPPER and _is_accelerate_alone():
+            raise ConfigError(
+                "Accelerate has found no GPU, so every rank would train alone. To train on CPUs, "
+                "set ACCELERATE_USE_CPU=1, with --hosts as --env ACCELERATE_USE_CPU=1. For "
+                "Trainer, set use_cpu=True."
+            )
         self.records.details["needs_ddp"] = self.records.details["needs_ddp"] or problem
         if not self.is_ddp:
             raise self.make_refusal(problem, "ddp")
@@ -332,3 +339,11 @@ class Takeover:
 
 
 register_own_hook = DistributedDataParallel.register_comm_hook  # before it is patched
+
+
+def _is_accelerate_alone() -> bool:
+    """Return whether Accelerate counts one process in a run that has several, and no GPU."""
+    states = sys.modules.get("accelerate.state")
+    if states is None or not states.is_initialized() or torch.accelerator.is_available():
+        return False
+    return bool(states.PartialState().num_processes == 1 < dist.get_world_size())

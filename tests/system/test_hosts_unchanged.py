@@ -268,3 +268,41 @@ def test_the_smaller_side_of_a_split_writes_no_model(hosts, resume):
     assert run.summary["lost_machines"] == ["gpu3"]
     assert next(hosts["gpu3"].home.rglob("gpu3.exit")).read_text() == "5\n"
     assert not list(hosts["gpu3"].home.rglob("final-*"))
+
+
+# -- Scripts for GPUs ------------------------------------------------------------------------------
+
+ACCELERATED = """
+import torch
+from accelerate import Accelerator
+
+accelerator, model = Accelerator(), torch.nn.Linear(4, 1)
+model, optimizer = accelerator.prepare(model, torch.optim.SGD(model.parameters(), 0.1))
+for step in range(3):
+    optimizer.zero_grad()
+    accelerator.backward(model(torch.ones(2, 4, device=accelerator.device)).square().mean())
+    optimizer.step()
+print("trained on", accelerator.num_processes)
+"""
+
+
+@pytest.fixture
+def accelerate(launch, tmp_path):
+    pytest.importorskip("accelerate")
+    (tmp_path / "my project" / "accelerated.py").write_text(ACCELERATED)
+    return lambda hosts, *options: launch(hosts, "", *options, script="accelerated.py")
+
+
+def test_a_script_of_accelerate_runs_on_localhost_without_a_gpu(accelerate):
+    run = accelerate("localhost,localhost")
+    run.check_end(0)
+    assert read_logs(run).count("trained on 2") == 2
+
+
+@pytest.mark.skipif(torch.cuda.is_available(), reason="the hosts have a GPU")
+def test_accelerate_on_hosts_without_gpus_is_refused_with_a_remedy_that_works(hosts, accelerate):
+    run = accelerate("gpu1,gpu2", "--algorithm", "ddp")
+    run.check_end(2)
+    run = accelerate("gpu1,gpu2", *re.search(r"(--env) (\w+=1)", run.output).groups())
+    run.check_end(0)
+    assert read_logs(run).count("trained on 2") == 2

@@ -50,11 +50,11 @@ class DeviceMapping:
         self._announcing_pid = None
         if self.gpus:
             logger.warning(
-                f"This computer has fewer GPUs than ranks, so the emulation's {self.ranks} ranks "
+                f"This computer has fewer GPUs than ranks, so its {self.ranks} ranks "
                 f"share them: cuda:K is cuda:(K % {self.gpus}), and gloo replaces NCCL."
             )
         else:
             logger.warning(
-                "This computer has no CUDA GPU, so the emulation runs the script's CUDA code on "
+                "This computer has no CUDA GPU, so offbeat runs the script's CUDA code on "
                 "the CPU. Autocast computes in float32, and gloo replaces NCCL."
             )
