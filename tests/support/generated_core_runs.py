@@ -43,7 +43,9 @@ def draw_case(seed):
 
 
 def are_equal(records):
-    return all(np.array_equal(records[0], one, equal_nan=True) for one in records)
+    """Each is an array, or a list of arrays that may differ in length."""
+    first, *others = (np.hstack([[], *one]) if isinstance(one, list) else one for one in records)
+    return all(np.array_equal(first, one, equal_nan=True) for one in others)
 
 
 def find_split_models(case, run, reference):
@@ -82,7 +84,7 @@ def compare_runs(case, run, reference):
     """Return the rule that a finished run breaks; "" if it breaks none."""
     for number, (own, plain) in enumerate(zip(run.ranks, reference.ranks, strict=True)):
         for kind in "end", "count":
-            if not np.array_equal(own.get(kind, []), plain.get(kind, [])):
+            if not are_equal([own.get(kind, []), plain.get(kind, [])]):
                 return f"rank {number} has other records of {kind} than under DDP"
         last = -1 - (case.script.average in ("module", "wrapper"))
         start, (_, *weights), (_, *theirs) = (
