@@ -7,6 +7,7 @@ from types import SimpleNamespace
 
 import psutil
 import pytest
+import torch
 from fleets import FleetRun, count_starts, launch_fleet
 from ray.cluster_utils import Cluster
 from ray_nodes import add_node
@@ -168,3 +169,46 @@ def test_without_saves_a_run_that_has_lost_all_machines_does_not_begin_again(clu
         add_node(cluster, **NODE, resources={"last": 2}, wait=False)
         run.check_end(4)
     assert "all machines have lost the model" in run.output
+
+
+CHECKPOINTING = """
+import os, time
+import torch
+import torch.distributed as dist
+
+dist.init_process_group("gloo")
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 1))
+optimizer, first = torch.optim.SGD(model.parameters(), 0.01), 0
+if os.path.exists("last.pt"):
+    first, weights = torch.load("last.pt")
+    model.load_state_dict(weights)
+print(f"rank {dist.get_rank()} starts at {first}", flush=True)
+for step in range(first + 1, 30 if first else 10**6):
+    optimizer.zero_grad()
+    model(torch.ones(2, 4)).square().mean().backward()
+    optimizer.step()
+    time.sleep(0.05)
+    if step == 20 and dist.get_rank() == 0:
+        torch.save((step, model.state_dict()), "last.pt")
+torch.save(model.state_dict(), f"final-{dist.get_rank()}.pt")
+"""
+
+
+@pytest.mark.wide
+def test_an_unchanged_scripts_checkpoint_outlives_its_node(cluster, tmp_path):
+    (tmp_path / "code").mkdir()
+    (tmp_path / "code" / "train.py").write_text(CHECKPOINTING)
+    engine = f"ray(address='{cluster.address}', num_cpus=1)"
+    words = ["--fleet", 3, "--engine", engine, "--ddp", "code/train.py"]
+    run = FleetRun(tmp_path, words)
+    run.wait_for((run.out / "files/w0/last.pt").exists)  # while it trains
+    kill_node(cluster, cluster.last)
+    run.check_end(5)
+    assert torch.load(run.out / "last_state.pt")["step"] >= 20
+
+    add_node(cluster, **NODE)
+    run = FleetRun(tmp_path, words)
+    run.check_end(0)
+    assert all("starts at 20" in (run.out / f"logs/w{k}.log").read_text() for k in range(3))
+    first, *others = map(torch.load, sorted(run.out.glob("files/w?/final-?.pt")))
+    torch.testing.assert_close(others, [first, first], rtol=0, atol=0)
