@@ -8,7 +8,7 @@ import argparse
 
 from common import SAVE, ResultsTable
 
-from offbeat.runtime.advice.script_study import Choice
+from offbeat.runtime.advice.choices import Choice
 from offbeat.runtime.advice.timing import time_batch
 from offbeat.runtime.experiment.exchange_paths import Deployment
 from offbeat.workers.fleet.fleet import Fleet
@@ -18,12 +18,12 @@ GIGABITS_PER_S = 1, 2, 8, 25, 400
 GPUS = Deployment(125_000_000, has_gpu=True)
 DIVIDED = GPUS._replace(accumulate=4)
 SETTINGS = {
-    "`allreduce` with `balance`": (Choice("allreduce", True), DIVIDED),
-    "the same with `int4`": (Choice("allreduce(compressor=int4)", True), DIVIDED),
+    "`allreduce` with `balance`": (Choice("allreduce", is_balanced=True), DIVIDED),
+    "the same with `int4`": (Choice("allreduce", "int4", is_balanced=True), DIVIDED),
     "`async-allreduce`": (Choice("async-allreduce"), GPUS),
-    "with `int4`": (Choice("async-allreduce(compressor=int4)"), GPUS),
+    "with `int4`": (Choice("async-allreduce", "int4"), GPUS),
     "with `int4` under `launch`": (
-        Choice("async-allreduce(compressor=int4)"),
+        Choice("async-allreduce", "int4"),
         GPUS._replace(is_launched=True),
     ),
 }

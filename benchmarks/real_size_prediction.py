@@ -15,7 +15,7 @@ os.environ |= {"OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"}
 
 from common import arguments, finish, print_table, where
 
-from offbeat.runtime.advice.script_study import Choice
+from offbeat.runtime.advice.choices import Choice
 from offbeat.runtime.advice.timing import time_batch
 from offbeat.runtime.calibration.rates import measure_rates
 from offbeat.runtime.experiment.components import make_fleet
@@ -54,7 +54,8 @@ def predict_steps(record: Record, rates: dict[str, float]) -> tuple[float, float
         "rates": rates,
     }
     options = record["options"]
-    choice = Choice(record["method"], bool(options.get("balance")), options.get("local_steps", 1))
+    is_balanced, local_steps = bool(options.get("balance")), options.get("local_steps", 1)
+    choice = Choice(record["method"], is_balanced=is_balanced, local_steps=local_steps)
     plain = Deployment(record["parameters"], has_gpu=False, accumulate=record["micro_batches"])
     own = plain._replace(is_launched=record["is_launched"])
     cluster = make_fleet(fleet)

@@ -14,7 +14,7 @@ from common import RESULTS, save_rows, where
 
 import offbeat
 from offbeat.runtime.advice import script_study
-from offbeat.runtime.advice.script_study import DDP, HOOKS, Choice
+from offbeat.runtime.advice.choices import DDP, HOOKS, Choice
 from offbeat.runtime.report.race_verdict import get_recorded, name_entrant
 from offbeat.runtime.run.loop_folder import TRAINING_LOOP
 from offbeat.runtime.studies.race import LENGTH, SECTION, Entrant, Race
@@ -29,17 +29,17 @@ CLUSTERS = {
 }
 GROUPS = {
     "hooks": HOOKS,
-    "int4": {"int4 all-reduce": Choice("allreduce(compressor=int4)", is_balanced=True)},
-    "two-bits": {"2-bit all-reduce": Choice("allreduce(compressor=rotated2)", is_balanced=True)},
+    "int4": {"int4 all-reduce": Choice("allreduce", "int4", is_balanced=True)},
+    "two-bits": {"2-bit all-reduce": Choice("allreduce", "rotated2", is_balanced=True)},
     "core": {
-        "AsGrad": Choice("asgrad(compressor=int4)", is_balanced=True),
-        "delayed Nesterov": Choice("delayed-nesterov-auto(compressor=int4)", is_balanced=True),
+        "AsGrad": Choice("asgrad", "int4", is_balanced=True),
+        "delayed Nesterov": Choice("delayed-nesterov-auto", "int4", is_balanced=True),
         "MoTEF": Choice("motef-pairs", is_balanced=True),
-        "async DiLoCo": Choice("async-diloco(compressor=int4)", is_balanced=True, local_steps=4),
+        "async DiLoCo": Choice("async-diloco", "int4", is_balanced=True, local_steps=4),
     },
     "asynchronous": {
-        "async all-reduce": Choice("async-allreduce(compressor=int4)"),
-        "AsGrad": Choice("asgrad(compressor=int4)"),
+        "async all-reduce": Choice("async-allreduce", "int4"),
+        "AsGrad": Choice("asgrad", "int4"),
     },
 }
 # A synchronous method waits for each delay as DDP does, and gains nothing on fast links.

@@ -11,7 +11,8 @@ from time import monotonic
 from offbeat.algorithms.base import ALGORITHMS
 from offbeat.core.errors import ComputeError, ConfigError
 from offbeat.core.script_kinds import ScriptKind
-from offbeat.runtime.advice.script_study import DDP, HOOKS, MIN_LOCAL_STEPS, Choice, list_methods
+from offbeat.runtime.advice.choices import DDP, FINE_COMPRESSORS, HOOKS, Choice
+from offbeat.runtime.advice.script_study import MIN_LOCAL_STEPS, list_methods
 from offbeat.runtime.calibration.step_times import StepTime, summarize_steps
 from offbeat.runtime.distributed.peers.fleet.timed import TimingEntry
 from offbeat.runtime.distributed.peers.launch_settings import NO_BALANCE
@@ -27,17 +28,10 @@ OUT_OF_TIME = "the time was over. Raise --minutes."
 
 REFERENCE = DDP["ddp"]
 PLAIN = Choice("allreduce")
-INT4 = Choice("allreduce(compressor=int4)")
-TWO_BITS = Choice("allreduce(compressor=rotated2)")  # its gradients are noisier than DDP's
-# These keep DDP's loss from DDP's samples, also with balance. An earlier one wins a tie.
-SAFE = REFERENCE, PLAIN, Choice("allreduce(compressor=int8)"), INT4
+INT4 = Choice("allreduce", "int4")
+TWO_BITS = Choice("allreduce", "rotated2")
 
 TimeRun = Callable[[Mapping[str, object], float], Mapping[str, Sequence[TimingEntry]]]
-
-
-def keeps_loss(choice: Choice) -> bool:
-    """Return whether a method is known to reach DDP's loss from DDP's samples."""
-    return choice._replace(is_balanced=False) in SAFE
 
 
 @dataclass
@@ -131,7 +125,7 @@ class HostRace:
         best = self.choose()
         methods = list_methods(
             kind=self.kind,
-            is_quantised=best.algorithm == INT4.algorithm,
+            is_quantised=best.compressor == INT4.compressor,
             is_uneven=best.is_balanced,
             balances=best.is_balanced,
             has_own_data=False,  # which changes a method's loss, but hardly its speed
@@ -151,8 +145,8 @@ class HostRace:
 
     def choose(self) -> Choice:
         """Return the simplest of the fastest methods that keep DDP's loss, or DDP itself."""
-        safe = list(filter(keeps_loss, self.times))
-        safe.sort(key=lambda one: (one.is_balanced, SAFE.index(one._replace(is_balanced=False))))
+        safe = [one for one in self.times if one.keeps_loss]
+        safe.sort(key=lambda one: (one.is_balanced, FINE_COMPRESSORS.index(one.compressor)))
         limit_s = MIN_GAIN * min(map(self._get_step_s, safe))
         return next(one for one in safe if self._get_step_s(one) <= limit_s)
 

@@ -2,9 +2,10 @@
 
 from offbeat.core.errors import ConfigError
 from offbeat.core.script_kinds import ScriptKind
+from offbeat.runtime.advice.choices import DDP, Choice
 from offbeat.runtime.advice.cluster import has_unequal_workers
 from offbeat.runtime.advice.result import Advice, Candidate
-from offbeat.runtime.advice.script_study import DDP, Choice, describe_memory, list_methods
+from offbeat.runtime.advice.script_study import describe_memory, list_methods
 from offbeat.runtime.advice.timing import time_batch
 from offbeat.runtime.advice.workload import Workload
 from offbeat.runtime.experiment.exchange_paths import Deployment, describe_rates
@@ -12,7 +13,6 @@ from offbeat.runtime.report.race_verdict import INDENT, ResultTable, write_scrip
 from offbeat.runtime.studies.race import MIN_GAIN
 from offbeat.workers.fleet.fleet import Fleet
 
-TWO_BITS = "rotated2"  # it loses too much in some jobs to be advised without a race
 MICRO_BATCHES = 4  # into which ``balance`` is assumed to split a batch
 FREE_MICRO_BATCHES = (
     f"Assuming {MICRO_BATCHES} micro-batches per step, which take proportionally less time. If a "
@@ -45,9 +45,7 @@ def give_quick_answer(workload: Workload) -> Advice:
         except ConfigError as error:
             notes.append(f"{label} cannot run: {error}")
     # Of those that tie with the fastest, the first is the most like DDP.
-    safe_s = {
-        label: own for label, own in steps_s.items() if TWO_BITS not in choices[label].algorithm
-    }
+    safe_s = {label: own for label, own in steps_s.items() if choices[label].keeps_loss}
     advised = next(one for one in safe_s if safe_s[one] <= MIN_GAIN * min(safe_s.values()))
     labels = sorted(steps_s, key=lambda label: (label != advised, steps_s[label]))
     ranking = [
@@ -60,21 +58,20 @@ def give_quick_answer(workload: Workload) -> Advice:
     gains = {label: steps_s["ddp"] / steps_s[label] for label in labels}
     lines = [f"Keep DDP: no method that takes its steps is a tenth sooner. {job}"]
     if advised != "ddp":
-        how = "takes DDP's own steps with one model"
-        if choice.algorithm.startswith("async-"):
-            how = "trains one model on DDP's samples"
         lines = [
-            f"Use {advised}: it {how}, {gains[advised]:.2f} times sooner. {job}",
+            f"Use {advised}: it takes DDP's own steps with one model, {gains[advised]:.2f} times "
+            f"sooner. {job}",
             "Put this into your script, in place of DistributedDataParallel:",
             INDENT + code,
         ]
         gpu, host = describe_memory(choice.algorithm, workload.sized_fleet)
         notes.append(f"Further copies of the model: {gpu} on the GPU, and {host} on the host.")
     lines.append("Nothing was trained. To compare the results too, pass --ddp or --script.")
-    if (further := steps_s[advised] / min(steps_s.values())) > MIN_GAIN:
+    fastest = min(steps_s, key=steps_s.__getitem__)
+    if (further := steps_s[advised] / steps_s[fastest]) > MIN_GAIN:
         lines.append(
-            f"Two bits would be another {further:.1f} times as fast, but may end worse, so race "
-            "them first."
+            f"The {fastest} would be another {further:.1f} times as fast, but may end worse, so "
+            "race it first."
         )
     if choice.is_balanced and fleet.fixed_cost is None:
         notes.append(FREE_MICRO_BATCHES)
@@ -102,12 +99,13 @@ def _list_all_reduces(fleet: Fleet) -> dict[str, Choice]:
             further=(),
         )
         for label, choice in methods.items():
-            algorithm = choice.algorithm.replace(", overlap=true", "")  # its gradients are stale
-            name = algorithm.partition("(")[0]
-            if name.endswith("allreduce"):
-                # The asynchronous one needs no micro-batches, which may have a fixed cost.
-                own = Choice(algorithm, choice.is_balanced and name == "allreduce")
-                choices[f"int4 {label}" if "int4" in algorithm else label] = own
+            # The asynchronous one needs no micro-batches, which may have a fixed cost, and its
+            # gradients would be stale with overlap.
+            if choice.method == "async-allreduce":
+                choice = Choice(choice.method, choice.compressor)
+            elif choice.method != "allreduce":
+                continue
+            choices[f"int4 {label}" if choice.compressor == "int4" else label] = choice
     return choices
 
 

@@ -11,7 +11,8 @@ import tomli_w
 from offbeat.core.atomic_files import write_atomically
 from offbeat.core.errors import ConfigError
 from offbeat.runtime.advice import script_study
-from offbeat.runtime.advice.script_study import Choice, Request
+from offbeat.runtime.advice.choices import DDP, Choice
+from offbeat.runtime.advice.script_study import Request
 from offbeat.runtime.emulation.fleets import parse_fleet
 from offbeat.runtime.launch.fleet.folder import LOGS
 from offbeat.runtime.report import studied
@@ -27,7 +28,7 @@ STUDY_FILE = "methods.toml"
 def make_study(
     request: Request,
     overrides: Sequence[str],
-    choices: Mapping[str, Choice] = script_study.DDP,
+    choices: Mapping[str, Choice] = DDP,
     metric: str | None = None,
 ) -> Study:
     """Return the study of these methods. The ``overrides`` change its keys."""

@@ -16,6 +16,7 @@ from offbeat.algorithms.base import ALGORITHMS, is_torch_ddp
 from offbeat.core.errors import ConfigError, suggest_name
 from offbeat.core.registry import FILE_REFERENCE
 from offbeat.core.script_kinds import ScriptKind
+from offbeat.runtime.advice.choices import DDP, FINE_COMPRESSORS, HOOKS, Choice
 from offbeat.runtime.advice.cluster import DEVICES, find_equal_speeds, has_unequal_workers
 from offbeat.runtime.advice.script_arguments import (
     parse_candidates,
@@ -45,21 +46,6 @@ INT4_SHARE = 1 / 8  # of the bytes of float32
 MIN_LOCAL_STEPS = 4
 MAX_LOCAL_STEPS = 128
 MIN_ROUNDS = 12  # of local steps in the user's run
-
-
-class Choice(NamedTuple):
-    """A method with its options, whether it balances its steps, and its local steps if not 0."""
-
-    algorithm: str
-    is_balanced: bool = False
-    local_steps: int = 0
-
-
-DDP = {"ddp": Choice("ddp")}
-HOOKS = {
-    "bf16 hook": Choice("ddp(hook=bf16)"),
-    "PowerSGD hook": Choice("ddp(hook=powersgd, rank=4)"),
-}
 
 
 class Request(NamedTuple):
@@ -263,39 +249,37 @@ def list_methods(
     """Return DDP, offbeat's methods with these settings, and the ``further`` ones, by label."""
     resizes = balances and kind.draws_own_batches  # a straggler takes as many as the others
 
-    def add_options(name: str, *further: str) -> str:
-        options = [*(["compressor=int4"] if is_quantised else []), *further]
-        return f"{name}({', '.join(options)})" if options else name
-
-    overlap = ["overlap=true"] if is_quantised else []
-    weights = ["weights=equal"] if has_own_data else []
-    diloco = add_options("async-diloco", *weights)
+    compressor = "int4" if is_quantised else ""
+    overlap = ("overlap=true",) if is_quantised else ()
+    weights = ("weights=equal",) if has_own_data else ()
     choices = DDP | {
-        "all-reduce": Choice(add_options("allreduce"), balances),
-        "async all-reduce": Choice(add_options("async-allreduce", *overlap), balances),
-        "AsGrad": Choice(add_options("asgrad"), balances),
-        "delayed Nesterov": Choice(add_options("delayed-nesterov-auto"), resizes),
-        "MoTEF": Choice("motef-pairs", balances),
-        "async DiLoCo": Choice(diloco, resizes, local_steps),
+        "all-reduce": Choice("allreduce", compressor, is_balanced=balances),
+        "async all-reduce": Choice("async-allreduce", compressor, overlap, balances),
+        "AsGrad": Choice("asgrad", compressor, is_balanced=balances),
+        "delayed Nesterov": Choice("delayed-nesterov-auto", compressor, is_balanced=resizes),
+        "MoTEF": Choice("motef-pairs", is_balanced=balances),
+        "async DiLoCo": Choice("async-diloco", compressor, weights, resizes, local_steps),
     }
     if is_quantised:  # int4 stays, since two bits lose more with Muon and with skewed classes
-        choices["2-bit all-reduce"] = Choice("allreduce(compressor=rotated2)", balances)
+        choices["2-bit all-reduce"] = Choice("allreduce", "rotated2", is_balanced=balances)
     if is_quantised and is_uneven and not kind.draws_own_batches:
-        choices["2-bit async all-reduce"] = Choice("async-allreduce(compressor=rotated2)", balances)
+        choices["2-bit async all-reduce"] = Choice("async-allreduce", "rotated2", (), balances)
     if kind.draws_own_batches and not is_uneven:  # it would take the all-reduce's steps
         del choices["async all-reduce"]
     if has_own_data and balances and not resizes:  # the default corrects, but cannot balance
-        corrected = add_options("delayed-nesterov-auto", "correct_drift=true")
-        choices["corrected Nesterov"] = Choice(corrected, balances)
+        choices["corrected Nesterov"] = Choice(
+            "delayed-nesterov-auto", compressor, ("correct_drift=true",), balances
+        )
     for text in further:
         method = make_part(ALGORITHMS, text)
         can_balance = can_divide_steps(method) or has_gradient_jobs(method)
         can_balance = not is_torch_ddp(text) if kind.draws_own_batches else can_balance
         label = FILE_REFERENCE.sub(r"\2", text)
         label = text if label in choices else label
-        choices[f"{label} as given" if label in choices else label] = Choice(
-            text, balances and can_balance
-        )
+        known = (Choice("allreduce", compressor) for compressor in FINE_COMPRESSORS)
+        choice = next((one for one in known if one.algorithm == text), Choice(text))
+        label = f"{label} as given" if label in choices else label
+        choices[label] = choice._replace(is_balanced=balances and can_balance)
     return choices
 
 

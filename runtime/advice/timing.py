@@ -6,8 +6,8 @@ import numpy as np
 
 from offbeat.algorithms.base import ALGORITHMS
 from offbeat.core.errors import ConfigError
+from offbeat.runtime.advice.choices import Choice
 from offbeat.runtime.advice.cluster import adapt_fleet, sample_steps
-from offbeat.runtime.advice.script_study import Choice
 from offbeat.runtime.api import api
 from offbeat.runtime.experiment.components import component_to_table
 from offbeat.runtime.experiment.exchange_paths import Deployment
@@ -27,16 +27,15 @@ SETTLING_SHARE = 1 / 3  # of a timed run, in which an asynchronous method finds 
 def _count_timed_gradients(choice: Choice, fleet: Fleet) -> int:
     """Return the length of a timed run. An all-reduce needs few rounds if nothing is random."""
     most = max(TIMED_GRADIENTS, MIN_ROUNDS * choice.local_steps * fleet.workers)
-    name, _, options = choice.algorithm.partition("(")
-    if not name.endswith("allreduce"):
+    if choice.method not in ("allreduce", "async-allreduce"):
         return most
     has_jitter = fleet.jitter_s or np.any(component_to_table(fleet.links).get("jitter_s", 0))
     steps_s = sample_steps(fleet)
     if fleet.unsteady or has_jitter or not np.allclose(steps_s, steps_s[:, :1]):
         return most
-    if name == "allreduce":
+    if choice.method == "allreduce":
         return (MIN_ROUNDS if choice.is_balanced else EQUAL_ROUNDS) * fleet.workers
-    if "overlap" not in options and np.allclose(steps_s, steps_s[0, 0]):
+    if "overlap=true" not in choice.options and np.allclose(steps_s, steps_s[0, 0]):
         return EQUAL_ROUNDS * fleet.workers
     return min(most, STEADY_ROUNDS * fleet.workers)
 

@@ -13,7 +13,7 @@ from offbeat.deploy.remote.following import show_line
 from offbeat.deploy.remote.measuring import driving_temporarily
 from offbeat.deploy.remote.racing import RacingDriver
 from offbeat.deploy.remote.request import HostsRequest
-from offbeat.runtime.advice.host_race import MINUTES, REFERENCE, HostRace, keeps_loss
+from offbeat.runtime.advice.host_race import MINUTES, REFERENCE, HostRace
 from offbeat.runtime.api.shown import build_table
 from offbeat.runtime.cli.runs import INTERRUPTED, console, print_plain
 from offbeat.runtime.launch.method_options import check_method_options
@@ -78,7 +78,7 @@ def _print_advice(race: HostRace, request: HostsRequest, steps: int) -> None:
     rows = [
         [
             race.name(choice),
-            "DDP's" if keeps_loss(choice) else "untested",
+            "DDP's" if choice.keeps_loss else "untested",
             f"{time.step_s:.3g}",
             f"{race.find_gain(choice):.2f}",
             project(time.step_s),
@@ -97,7 +97,7 @@ def _list_notes(race: HostRace) -> list[str]:
     for choice, problem in race.problems.items():
         names_by_problem.setdefault(problem, []).append(race.name(choice))
     notes = [f"No result for {'; '.join(names)}: {why}" for why, names in names_by_problem.items()]
-    if not all(map(keeps_loss, race.times)):
+    if not all(choice.keeps_loss for choice in race.times):
         notes.append(
             "An untested method may need more steps than DDP. To compare the losses, run offbeat "
             "calibrate on these hosts, and then the command that it prints."

@@ -6,8 +6,9 @@ from pathlib import Path
 
 import typer
 
+from offbeat.runtime.advice.choices import Choice
 from offbeat.runtime.advice.script_race import STUDY_FILE, make_study, run_race
-from offbeat.runtime.advice.script_study import Choice, Request
+from offbeat.runtime.advice.script_study import Request
 from offbeat.runtime.cli.runs import print_plain
 from offbeat.runtime.cli.studies import exit_on_interrupt, print_study
 from offbeat.runtime.report import studied

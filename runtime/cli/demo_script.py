@@ -14,7 +14,8 @@ from offbeat.core import system
 from offbeat.core.atomic_files import write_atomically
 from offbeat.core.errors import ConfigError, OffbeatError, StorageError
 from offbeat.core.script_kinds import ScriptKind
-from offbeat.runtime.advice.script_study import Choice, choose_methods
+from offbeat.runtime.advice.choices import Choice
+from offbeat.runtime.advice.script_study import choose_methods
 from offbeat.runtime.api.shown import build_table
 from offbeat.runtime.cli.new import DDP_SCRIPT, SCRIPT
 from offbeat.runtime.cli.runs import INTERRUPTED, console, print_plain

@@ -20,7 +20,7 @@ from typing import Literal
 from offbeat.core.registry import Fraction, Positive, PositiveInt, settings
 from offbeat.runtime.experiment import metrics
 from offbeat.runtime.experiment.divergence import describe_divergence
-from offbeat.runtime.studies.lines import Line, Table, get_curve
+from offbeat.runtime.studies.lines import Line, get_curve
 from offbeat.runtime.studies.script_metrics import choose_script_metric, fail_without_metric
 from offbeat.runtime.studies.search import Setting
 from offbeat.runtime.studies.table import get_line_direction
@@ -32,6 +32,9 @@ UNCHANGED_TIE = 1.01  # such a script's methods all take every step, so their ti
 RANGE_SEEDS = 3  # the fewest whose range is the margin
 WITHIN = 0.01  # of DDP's result
 PROGRESS_FACTOR = 5  # the margin is also at most this times that share of DDP's progress
+# They average fresh gradients of one model in every step. With a straggler, async-allreduce takes
+# more steps, from fewer batches each.
+ONE_MODEL_METHODS = "ddp", "allreduce"
 NO_STRAGGLERS = "0x1"  # unlike an empty text, this also overrules a fleet file
 LENGTH_FACTORS = (1.25, 1.5, 2, 3, 4, 6, 8)
 
@@ -65,14 +68,6 @@ class RaceOptions:
 def is_baseline(axes: Setting) -> bool:
     """Return whether a setting of a study is DDP without a hook."""
     return bool(axes.get("algorithm") == "ddp")
-
-
-def has_one_model(method: Table) -> bool:
-    """Return whether a method averages fresh gradients of one model in every step, as DDP does.
-
-    ``async-allreduce`` does not: with a straggler it takes more steps, from fewer batches each.
-    """
-    return method.get("name") in ("ddp", "allreduce")
 
 
 def list_longer_lengths(length: float) -> list[float]:
@@ -271,7 +266,8 @@ class Race:
         """Return whether a method takes as many steps as DDP, and takes them with one model."""
         is_as_long = entrant.axes.get(LENGTH) == self.length or self.length is None
         recorded = (line.get("recorded", {}) for line in entrant.lines.values())
-        return is_as_long and any(has_one_model(one.get("algorithm", {})) for one in recorded)
+        names = {one.get("algorithm", {}).get("name") for one in recorded}
+        return is_as_long and not names.isdisjoint(ONE_MODEL_METHODS)
 
     def find_gain(self, entrant: Entrant) -> float:
         """Return how many times sooner a method ends than ``ddp`` does on the same seeds."""

@@ -11,7 +11,7 @@ from typer.testing import CliRunner
 import offbeat
 from offbeat import ConfigError
 from offbeat.runtime.advice.advise import prepare_advice, read_settings
-from offbeat.runtime.advice.script_study import Choice
+from offbeat.runtime.advice.choices import Choice
 from offbeat.runtime.advice.timing import time_batch
 from offbeat.runtime.advice.workload import PROCESS_BYTES
 from offbeat.runtime.cli.commands import app
@@ -80,9 +80,10 @@ def test_two_bits_are_listed_but_not_advised_without_a_race(advise):
 
 
 @pytest.mark.wide
-def test_ddp_waits_for_machines_that_the_advised_method_does_without(advise):
+def test_ddp_waits_for_machines_that_a_method_to_race_does_without(advise):
     advice = advise("1M", "4 1s availability=preemption(30, 10) on_outage=lose")
-    assert advice.winner.algorithm == "async-allreduce"
+    assert advice.ranking[1].algorithm.startswith("async-allreduce")
+    assert "async all-reduce would be another" in advice.verdict
 
 
 def test_a_method_without_calibrated_costs_pays_those_of_allreduce(advise):
@@ -209,7 +210,9 @@ def test_a_scripts_core_methods_are_timed_without_a_server(algorithm, steps, sec
     """A model takes a second on a link. A server's link would carry eight of them each way."""
     rates = dict.fromkeys(vars(Rates()), 1e30)
     fleet = make_fleet({"workers": 8, "speeds": 1.0, "bandwidth": 1e9, "rates": rates})
-    batch_s = time_batch(fleet, Choice(algorithm, False, steps), Deployment(250_000_000, False))
+    batch_s = time_batch(
+        fleet, Choice(algorithm, local_steps=steps), Deployment(250_000_000, False)
+    )
     assert batch_s == pytest.approx(seconds, rel=0.05)
 
 
