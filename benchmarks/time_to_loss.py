@@ -64,6 +64,7 @@ def run_race(cluster: str, group: str, steps: int, rates: str, folder: Path) -> 
     table = script_study.make_study_table(request, DDP | choices, "val_loss")
     table["tune"]["widen"] = True  # further rates, if the best one is at the edge
     table[SECTION].pop("equal_speeds", None)  # the other cluster has them
+    table[SECTION].pop("compressors", None)  # each has a group of its own
     return offbeat.study(table, folder, retry=True).study.race
 
 

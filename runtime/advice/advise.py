@@ -124,6 +124,7 @@ def prepare_advice(
     within: str | float | None = None,
     tune: Sequence[str] = (),
     also: Sequence[str] = (),
+    only: Sequence[str] = (),
 ) -> tuple[Advice, Request | None]:
     """Return the quick answer for an experiment's settings, and their race if there can be one."""
     check_minutes(minutes)
@@ -156,7 +157,10 @@ def prepare_advice(
     arguments += ["--lr", "{lr}"] if tune else []
     length = str(workload.steps)
     options = workload.device, length, tune, also
-    return quick, make_request(Path(script), arguments, str(fleet_file), *options, within=within)
+    request = make_request(
+        Path(script), arguments, str(fleet_file), *options, within=within, only=only
+    )
+    return quick, request
 
 
 def read_settings(task: object) -> Table:

@@ -60,7 +60,8 @@ def run_race(
     assert first.race_options is not None
     metric = script_study.choose_metric(line, first.race_options.metric)
     fleet = parse_fleet(cell.table["fleet"])
-    choices = script_study.choose_methods(fleet, folder / FOLDERS / cell.key, request.further)
+    ddp_folder = folder / FOLDERS / cell.key
+    choices = script_study.choose_methods(fleet, ddp_folder, request.further, request.only)
     study = make_study(request, overrides, choices, metric)
     write_atomically(folder / STUDY_FILE, tomli_w.dumps(study.source).encode())
     left = None if minutes is None else max(0.0, deadline_s - monotonic()) / 60

@@ -46,6 +46,10 @@ INT4_SHARE = 1 / 8  # of the bytes of float32
 MIN_LOCAL_STEPS = 4
 MAX_LOCAL_STEPS = 128
 MIN_ROUNDS = 12  # of local steps in the user's run
+RIVALS = (  # "ddp" stands for its hooks
+    *("allreduce", "async-allreduce", "asgrad", "delayed-nesterov-auto", "motef-pairs"),
+    *("async-diloco", "ddp"),
+)
 
 
 class Request(NamedTuple):
@@ -60,6 +64,7 @@ class Request(NamedTuple):
         further: The spec strings of the user's own entrants.
         metrics: The texts of ``--metric``; None for a ported script.
         within: The share of ``--within``, if it is given.
+        only: The names of the rivals that may race; empty for all.
     """
 
     script: Path
@@ -70,6 +75,7 @@ class Request(NamedTuple):
     further: Sequence[str] = ()
     metrics: Sequence[str] | None = None
     within: float | None = None
+    only: Sequence[str] = ()
 
 
 def make_request(
@@ -82,6 +88,7 @@ def make_request(
     also: Sequence[str] = (),
     metrics: Sequence[str] | None = None,
     within: str | float | None = None,
+    only: Sequence[str] = (),
 ) -> Request:
     """Return the request of these options, or raise ConfigError."""
     first_length = None if length is None else parse_length(length)
@@ -98,7 +105,12 @@ def make_request(
             check_method(text, is_balanced=False)
     check_metrics(metrics or [])
     share = None if within is None else parse_within(str(within))
-    return Request(script, command, fleet, first_length, candidates, also, metrics, share)
+    rivals = [name.strip().lower() for text in only for name in text.split(",")]
+    if unknown := [name for name in rivals if name not in RIVALS]:
+        raise ConfigError(
+            f'--only: "{unknown[0]}" is none of {", ".join(RIVALS)}. Add other methods with --also.'
+        )
+    return Request(script, command, fleet, first_length, candidates, also, metrics, share, rivals)
 
 
 def complete_fleet_text(text: str, device: str | None) -> str:
@@ -153,6 +165,7 @@ def make_study_table(
     has_seed = any(found[1] == "seed" for found in PLACEHOLDER.finditer(request.command))
     options: Table = {"metric": metric, race.LENGTH: request.length, "within": request.within}
     options["equal_speeds"] = find_equal_speeds(parse_fleet(request.fleet))
+    options["compressors"] = _list_finer_all_reduces(choices) or None
     experiment: Table = {"script": request.command}
     if request.metrics is not None:
         experiment = {"ddp": request.command, METRIC: list(request.metrics)}
@@ -167,6 +180,18 @@ def make_study_table(
     if request.candidates:
         table["tune"] = {"grid": request.candidates}
     return table
+
+
+def _list_finer_all_reduces(choices: Mapping[str, Choice]) -> dict[str, str]:
+    """Return, by label, the spec strings of the race's finest all-reduce and of all finer ones."""
+    own = {one.compressor: label for label, one in choices.items() if one.method == "allreduce"}
+    finer: dict[str, str] = {}
+    for compressor in FINE_COMPRESSORS:
+        label = own.get(compressor, f"{compressor or 'exact'} all-reduce")
+        finer = {label: Choice("allreduce", compressor).algorithm} | finer
+        if compressor in own:
+            return finer if compressor else {}
+    return {}
 
 
 def choose_metric(line: Line, given: str | None) -> str:
@@ -212,7 +237,7 @@ def choose_metric(line: Line, given: str | None) -> str:
 
 
 def choose_methods(
-    fleet: Fleet, ddp_folder: Path, further: Sequence[str] = ()
+    fleet: Fleet, ddp_folder: Path, further: Sequence[str] = (), only: Sequence[str] = ()
 ) -> dict[str, Choice]:
     """Return the methods by their labels, each with the settings that suit the run of ``ddp``."""
     summary = json.loads((ddp_folder / "summary.json").read_bytes())
@@ -233,7 +258,17 @@ def choose_methods(
         local_steps=_choose_local_steps(summary, is_quantised),
         further=further,
     )
-    return choices | (HOOKS if has_slow_links else {})
+    choices |= HOOKS if has_slow_links or "ddp" in only else {}
+    kept = {
+        label: one
+        for label, one in choices.items()
+        if label in DDP or not only or one.method in only or one.algorithm in further
+    }
+    if len(kept) == len(DDP):
+        raise ConfigError(
+            "--only: with equal workers, async-allreduce takes the steps of allreduce. Race that."
+        )
+    return kept
 
 
 def list_methods(
@@ -246,22 +281,25 @@ def list_methods(
     local_steps: int,
     further: Sequence[str],
 ) -> dict[str, Choice]:
-    """Return DDP, offbeat's methods with these settings, and the ``further`` ones, by label."""
+    """Return DDP, offbeat's methods with these settings, and the ``further`` ones, by label.
+
+    They race in this order, so the likeliest winners come first.
+    """
     resizes = balances and kind.draws_own_batches  # a straggler takes as many as the others
 
     compressor = "int4" if is_quantised else ""
     overlap = ("overlap=true",) if is_quantised else ()
     weights = ("weights=equal",) if has_own_data else ()
-    choices = DDP | {
-        "all-reduce": Choice("allreduce", compressor, is_balanced=balances),
+    choices = DDP | {"all-reduce": Choice("allreduce", compressor, is_balanced=balances)}
+    if is_quantised:  # int4 stays, since two bits lose more with Muon and with skewed classes
+        choices["2-bit all-reduce"] = Choice("allreduce", "rotated2", is_balanced=balances)
+    choices |= {
         "async all-reduce": Choice("async-allreduce", compressor, overlap, balances),
         "AsGrad": Choice("asgrad", compressor, is_balanced=balances),
         "delayed Nesterov": Choice("delayed-nesterov-auto", compressor, is_balanced=resizes),
         "MoTEF": Choice("motef-pairs", is_balanced=balances),
         "async DiLoCo": Choice("async-diloco", compressor, weights, resizes, local_steps),
     }
-    if is_quantised:  # int4 stays, since two bits lose more with Muon and with skewed classes
-        choices["2-bit all-reduce"] = Choice("allreduce", "rotated2", is_balanced=balances)
     if is_quantised and is_uneven and not kind.draws_own_batches:
         choices["2-bit async all-reduce"] = Choice("async-allreduce", "rotated2", (), balances)
     if kind.draws_own_batches and not is_uneven:  # it would take the all-reduce's steps

@@ -123,6 +123,14 @@ def advise(
             help='A further method to race, such as "rule.py:MyRule". It may be repeated.',
         ),
     ] = None,
+    only: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="METHODS",
+            help="Race only these rivals of DDP, such as allreduce,motef-pairs, and those of "
+            "--also. ddp stands for PyTorch's hooks.",
+        ),
+    ] = None,
     hosts: Annotated[
         str | None,
         typer.Option(help="In place of a fleet, time the script on these machines: gpu1,gpu2."),
@@ -192,6 +200,7 @@ def advise(
             also or [],
             metrics,
             within,
+            only or [],
         )
         advise_script(request, folder, overrides or [], minutes)
         return
@@ -215,7 +224,7 @@ def advise(
             f'"{min(misplaced)}" is no key of an experiment. Use --minutes, --out or --device.'
         )
     quick, race = advising.prepare_advice(
-        table, out, minutes, device, within, tune or [], also or []
+        table, out, minutes, device, within, tune or [], also or [], only or []
     )
     if race is None:
         _print_quick_answer(quick)

@@ -31,7 +31,7 @@ def describe_duration(
     most = max(fewest, count_runs(study, CONTENDERS[1], lengths) - finished)
     shortest, longest = math.ceil(fewest * run_s / jobs / 60), math.ceil(most * run_s / 60)
     duration = "a minute" if longest <= 1 else f"{_format_range(shortest, longest)} minutes"
-    ending = "--minutes limits that" if minutes is None else f"It stops after {minutes:.3g} minutes"
+    ending = "--minutes limits that" if minutes is None else f"It stops in {minutes:,.1f} minutes"
     return (
         f"A run takes {run_s:.0f} s. Expect {_format_range(fewest, most)} more, in about "
         f"{duration}. {ending}, and the same command continues."

@@ -15,7 +15,14 @@ from offbeat.core.script_kinds import ScriptKind
 from offbeat.runtime.experiment.fitting import DEFAULT_TOPOLOGY, get_own_topology
 from offbeat.runtime.run.loop_folder import TRAINING_LOOP
 from offbeat.runtime.studies.lines import Line, Table
-from offbeat.runtime.studies.race import MIN_GAIN, PROGRESS_FACTOR, RANGE_SEEDS, Entrant, Race
+from offbeat.runtime.studies.race import (
+    LABEL,
+    MIN_GAIN,
+    PROGRESS_FACTOR,
+    RANGE_SEEDS,
+    Entrant,
+    Race,
+)
 from offbeat.runtime.studies.script_command import OWN_FOLDER, list_launch_options
 from offbeat.runtime.studies.search import Setting
 from offbeat.runtime.studies.study import Study
@@ -63,7 +70,7 @@ def describe_own_models(lines: Mapping[str, Sequence[Line]]) -> str:
 
 def name_entrant(entrant: Entrant) -> str:
     """Return a method's label."""
-    return str(entrant.axes.get("label.method") or format_algorithm(entrant.axes))
+    return str(entrant.axes.get(LABEL) or format_algorithm(entrant.axes))
 
 
 def format_algorithm(axes: Setting) -> str:
@@ -187,19 +194,27 @@ class RaceVerdict:
         return (self._describe_use if self.kind.wraps_optimizer else self._describe_launch)(advised)
 
     def _describe_unfinished(self) -> list[str]:
-        """Return that runs are missing, and which method leads among those that have run."""
+        """Return that runs are missing, the best method so far, and those that have not run."""
         race = self.race
         lines = ["There is no verdict yet, since runs are missing. Repeat the command to go on."]
-        if race.safe_choice is not None:
-            return lines + self._describe_safe_choice()
         if not (race.has_ddp_finished and race.has_result):
             return lines
-        finished = [one for one in race.rivals if one.is_finished and race.ends_well(one)]
-        if finished and race.find_gain(leader := max(finished, key=race.find_gain)) > MIN_GAIN:
+        tried = [one.keep_finished_runs() for one in race.rivals if one.lines]
+        sooner = [one for one in tried if race.ends_well(one) and race.find_gain(one) > MIN_GAIN]
+        leader = max(sooner, key=race.find_gain, default=None)
+        if race.safe_choice is not None:
+            lines += self._describe_safe_choice()
+        elif leader is not None:
             lines.append(
                 f"So far, {describe_settings(leader)} leads: {race.find_gain(leader):.2f} times "
                 f"sooner than ddp, and {self._describe_gap(leader)}. That is not confirmed."
             )
+            lines += self._describe_how(leader)
+        else:
+            lines.append("So far, no method that ends as well is a tenth sooner than ddp.")
+            lines += self._describe_how(race.ddp)
+        if untried := [name_entrant(one) for one in race.rivals if not one.lines]:
+            lines.append(f"Not tried yet: {join_names(untried)}. --only chooses among the rivals.")
         return lines
 
     def _describe_safe_choice(self) -> list[str]:

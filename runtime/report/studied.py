@@ -313,7 +313,8 @@ def study(
             keys = [key for key in cell.axes if key not in sweep.labelled_keys]
             name = tables.label_setting({key: labels.get(key, cell.axes[key]) for key in keys})
             outcome = f"failed: {line['error']}" if "error" in line else "finished"
-            print(f"[{done}/{total}] {name}, seed {cell.seed}: {outcome}", file=sys.stderr)
+            count = done if sweep.has_race else f"{done}/{total}"  # a race plans as it goes
+            print(f"[{count}] {name}, seed {cell.seed}: {outcome}", file=sys.stderr)
 
     with ProgressBar(sweep.name) as bar:
 

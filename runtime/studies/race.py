@@ -4,7 +4,7 @@ Only whole runs are compared, since a decaying learning rate makes any earlier v
 ``ddp`` runs on all seeds, and every other method on the first. Then the soonest method gets the
 other seeds, then runs with equal speeds, and longer runs if it has ended worse in either, until
 none is left that could be first. The same search among the methods that take DDP's own steps with
-one model finds the safe choice.
+one model finds the safe choice. If a compressed all-reduce ends worse there, a finer one joins.
 
 Like the search for tuned values, the race has no state. It is repeated from the start whenever
 more runs have finished, so it makes the same choices after an interruption.
@@ -13,7 +13,8 @@ more runs have finished, so it makes the same choices after an interruption.
 import math
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from itertools import pairwise
 from statistics import mean
 from typing import Literal
 
@@ -27,6 +28,7 @@ from offbeat.runtime.studies.table import get_line_direction
 
 SECTION = "advice"
 LENGTH = "length"  # the placeholder of a run's length
+LABEL = "label.method"  # the axis of a method's name
 MIN_GAIN = 1.1  # in speed, below which a change is not worth its risk
 UNCHANGED_TIE = 1.01  # such a script's methods all take every step, so their times are often equal
 RANGE_SEEDS = 3  # the fewest whose range is the margin
@@ -57,12 +59,15 @@ class RaceOptions:
             of DDP's progress. By default it is 0.01, or the range of DDP's seeds if that is wider.
         equal_speeds: The seconds of a batch, or "real", on a fleet without stragglers. A method is
             advised only if it also ends well there.
+        compressors: The spec strings of some all-reduces by their labels, from the coarsest. That
+            is among the study's methods, and each other joins if the one before it ends worse.
     """
 
     metric: str | None = None
     length: PositiveInt | Positive | None = None
     within: Fraction | None = None
     equal_speeds: Positive | Literal["real"] | None = None
+    compressors: dict[str, str] | None = None
 
 
 def is_baseline(axes: Setting) -> bool:
@@ -111,6 +116,12 @@ class Entrant:
         """Why runs have failed, by seed."""
         return {seed: line["error"] for seed, line in self.lines.items() if "error" in line}
 
+    def keep_finished_runs(self) -> Entrant:
+        """Return a copy without the seeds whose runs are missing."""
+        equal = self.on_equal_speeds
+        equal = equal.keep_finished_runs() if equal is not None and equal.lines else None
+        return replace(self, seeds=list(self.lines), on_equal_speeds=equal)
+
     def average(self, name: str, seeds: Sequence[int] | None = None) -> float:
         """Return the mean of a final value; NaN if a run has failed or lacks a finite one."""
         lines = [self.lines[seed] for seed in seeds or self.seeds]
@@ -152,7 +163,7 @@ class Race:
         self.length, self.seeds, self._tie = options.length, seeds, tie
         self.metric, self.sign = options.metric or "", 1
         self.within, self._equal_speeds = options.within, options.equal_speeds
-        self.read_line = read_line
+        self.read_line, self._compressors = read_line, options.compressors or {}
         self.entrants = [
             Entrant(axes, seeds if is_baseline(axes) else seeds[:1]) for axes in methods
         ]
@@ -307,9 +318,26 @@ class Race:
         with suppress(_MissingRunsError):
             one_model = [entrant for entrant in self.rivals if self.takes_ddps_steps(entrant)]
             self.safe_choice = self._find_soonest(one_model, may_lengthen=False)
+            self._refine_compressor()
             self.winner = self._find_soonest(self.rivals, may_lengthen=True)
             return True
         return False
+
+    def _refine_compressor(self) -> None:
+        """Try finer compressors while the last one ends worse, and would otherwise be first."""
+        for (coarse, _), (label, algorithm) in pairwise(self._compressors.items()):
+            last = next((one for one in self.rivals if one.axes.get(LABEL) == coarse), None)
+            if last is None or last.errors or self.ends_well(last):
+                return
+            if self.find_gain(last) <= self._find_gain_to_beat(self.safe_choice):
+                return
+            finer = Entrant(last.axes | {LABEL: label, "algorithm": algorithm}, self.seeds[:1])
+            self.entrants.append(finer)
+            self._read_runs(finer)
+            if not finer.is_finished:
+                raise _MissingRunsError
+            contenders = [one for one in (self.safe_choice, finer) if one is not None]
+            self.safe_choice = self._find_soonest(contenders, may_lengthen=False)
 
     def _find_soonest(self, remaining: list[Entrant], may_lengthen: bool) -> Entrant | None:
         """Return the soonest of these methods that ends well, if it is clearly sooner than DDP."""

@@ -575,6 +575,7 @@ class Study:
             methods.append(axes | tuned)
             arbitrary.append(is_arbitrary)
         runs = self._choose_runs(methods, done, is_tuned=not missing)
+        arbitrary += [False] * (len(runs) - len(methods))  # a race may add methods
         for (axes, seeds), is_arbitrary in zip(runs, arbitrary, strict=True):
             cells = [self._make_cell(axes, seed) for seed in seeds]
             wanted += [replace(one, is_untuned=True) for one in cells] if is_arbitrary else cells

@@ -34,6 +34,7 @@ class Cluster:
     Attributes:
         methods: For a method's name or hook, its seconds and its values; or a function of the
             script's options that returns them. A text in their place is an error.
+        exact_methods: The same for a whole spec string.
         with_equal_speeds: The same, if it differs on a fleet without stragglers.
         unchanged: The fields that the summary of an unchanged script adds.
         runs: The method and the script's options of each launch.
@@ -41,7 +42,7 @@ class Cluster:
 
     def __init__(self):
         self.methods, self.runs, self.recorded = {}, [], {}
-        self.with_equal_speeds = {}
+        self.with_equal_speeds, self.exact_methods = {}, {}
         self.metric, self.first_value, self.communicating_s = "val_loss", 9.0, 50
         self.evaluated_share, self.interrupt_at = 1, math.inf
         self.unchanged = {"resize_obstacle": "", "needs_ddp": "", "collectives": []}
@@ -58,8 +59,9 @@ class Cluster:
         name = launch["algorithm"].partition("(")[0]
         hook = launch["algorithm"].partition("hook=")[2].strip(")").partition(",")[0]
         key = "rotated2" if "rotated2" in launch["algorithm"] else hook or name
+        key = launch["algorithm"] if launch["algorithm"] in self.exact_methods else key
         self.runs.append((key, options))
-        result = self.methods.get(key, SLOW)
+        result = self.exact_methods.get(launch["algorithm"]) or self.methods.get(key, SLOW)
         if not has_unequal_workers(parse_fleet(job.table["fleet"])):
             result = self.with_equal_speeds.get(key, result)
         result = result(**options) if callable(result) else result
@@ -289,12 +291,44 @@ def test_a_race_estimates_its_duration_and_stops_after_its_minutes(cluster, monk
     output = cluster.advise("--minutes", "2.5")
     assert "A run takes 1 s. Expect 9 more" in output
     assert "So far, allreduce(compressor=int4) leads: 2.00 times sooner" in output
+    assert 'DistributedOptimizer(model, optimizer, "allreduce(compressor=int4)")' in output
+    assert "Not tried yet: async all-reduce, AsGrad, " in output
     assert "Use " not in output
-    assert len(cluster.runs) == 3
+    assert [name for name, _ in cluster.runs] == ["ddp", "allreduce", "rotated2"]
     assert "Use AsGrad" in cluster.advise("--minutes", "60")
     assert len(cluster.runs) == 10
     words = "--minutes", "0", "--out", "tuned", "--tune", "lr=1,2", *SEEDED, "--lr", "{lr}"
     assert "no verdict yet" in cluster.advise(*words)
+
+
+@pytest.mark.parametrize("finished", [1, 2, 3, 7, 10])
+def test_an_unfinished_race_has_the_best_command_so_far(finished, cluster):
+    cluster.methods = {"ddp": (100, 1.0), "allreduce": (50, 1.0), "rotated2": (25, 1.5)}
+    cluster.interrupt_at = finished
+    words = "2 1s stragglers=1x4", "--ddp", "train.py", "--metric", "val loss"
+    cluster.invoke("advise", *words, code=130)
+    command = shlex.split(next(line for line in cluster.read_verdict() if "launch --" in line))
+    expected = "ddp" if finished == 1 else "allreduce(compressor=int4)"
+    assert command[command.index("--algorithm") + 1] == expected
+
+
+@pytest.mark.parametrize(
+    ("int8", "advised"), [((40, 1.0), "int8 all-reduce"), ((40, 1.05), "exact all-reduce")]
+)
+def test_after_a_compressor_that_ends_worse_the_next_finer_one_races(int8, advised, cluster):
+    cluster.methods = {"ddp": (100, 1.0), "bf16": (60, 1.0)}
+    cluster.exact_methods = {"allreduce(compressor=int4)": (30, 1.1), "allreduce": (50, 1.0)}
+    cluster.exact_methods["allreduce(compressor=int8)"] = int8
+    assert f"Use {advised}: " in cluster.advise_unchanged()
+    assert "--balance batch-size" in cluster.read_verdict()[2]
+    assert ("exact all-reduce" in cluster.read_table()) == (advised == "exact all-reduce")
+    assert cluster.read_verdict()[0] in cluster.invoke("study", str(FOLDER / "methods.toml"))
+
+
+def test_the_user_chooses_the_rivals(cluster):
+    cluster.methods = {"ddp": (100, 1.0), "asgrad": (10, 1.0), "motef-pairs": (50, 1.0)}
+    assert "Use MoTEF" in cluster.advise("--only", "MoTEF-pairs, ddp", "--also", "dsgd")
+    assert set(dict(cluster.runs)) == {"ddp", "motef-pairs", "dsgd", "bf16", "powersgd"}
 
 
 def test_a_script_that_ignores_its_seed_has_no_range(cluster):
@@ -451,6 +485,7 @@ def test_a_target_a_time_limit_or_another_axis_ranks_by_the_time_to_a_target(ove
         ("--tune seed=1,2 -- {seed}", "another name"),
         ("--within 1", "such as 0.5%"),
         ("--within nan", "such as 0.5%"),
+        ("--only dsgd", "with --also"),
         ("--device tpu", "must be one of"),
     ],
 )
