@@ -32,17 +32,16 @@ from offbeat.runtime.run.printed_metrics import check_metrics
 
 RUNNER = "offbeat.runtime.launch.script"
 VISIBLE_GPUS = "CUDA_VISIBLE_DEVICES"
-PANEL = "For --ddp and DistributedOptimizer"
+# The panels of the help, below the options that an unchanged script needs first:
+LONG_RUNS, COPYING, FLEETS = "Long runs", "What the hosts get", "With --fleet"
+PORTS, ONE_MACHINE = "For a ported script", "If you start each machine yourself"
 
 
-def _for_host_file(text: str, least: float | None = None) -> Any:
-    return typer.Option(help=text, min=least, rich_help_panel=PANEL)
+def _option(panel: str | None, text: str, least: float | None = None) -> Any:
+    return typer.Option(help=text, min=least, rich_help_panel=panel)
 
 
 def launch(
-    script: Annotated[
-        Path | None, typer.Option(help="A script with DistributedOptimizer or offbeat.join.")
-    ] = None,
     address: Annotated[
         str | None,
         typer.Argument(
@@ -60,28 +59,41 @@ def launch(
     ] = None,
     fleet: Annotated[
         str | None,
-        _for_host_file(
+        _option(
+            None,
             "Start all machines, in place of a host file: their number, or a fleet to emulate, as "
-            'text ("8 100ms stragglers=2x4 bandwidth=200Mbit/s") or as a file.'
+            'text ("8 100ms stragglers=2x4 bandwidth=200Mbit/s") or as a file.',
         ),
     ] = None,
-    engine: Annotated[
-        str | None,
-        _for_host_file("With --fleet, ray or \"ray(address='auto')\" (default: plain processes)."),
-    ] = None,
-    pace: Annotated[
-        float | None,
-        _for_host_file("Least real seconds per emulated second (default: as fast as possible)."),
-    ] = None,
-    name: Annotated[
-        str, typer.Option("--name", "--node", help="The name of this node and of its key.")
-    ] = "",
-    folder: Keys = None,
     hosts: Annotated[
         str | None,
         typer.Option(
             help="Start the script on all these machines over ssh: gpu1,gpu2 or a host file. With "
             "a gossip experiment, its host file."
+        ),
+    ] = None,
+    algorithm: Annotated[
+        str | None,
+        _option(
+            None,
+            "The method, such as allreduce(compressor=int4), motef-pairs or ddp (default: "
+            "allreduce, or a ported script's own).",
+        ),
+    ] = None,
+    balance: Annotated[
+        str | None,
+        _option(
+            None,
+            "Give slow ranks less of each step: batch-size with --ddp, micro-batches with "
+            "--script, or none.",
+        ),
+    ] = None,
+    metric: Annotated[
+        list[str] | None,
+        _option(
+            None,
+            "With --ddp, record the number that rank 0 prints after this text or regular "
+            "expression. It may be repeated.",
         ),
     ] = None,
     out: Annotated[
@@ -91,35 +103,24 @@ def launch(
     nproc_per_node: Annotated[
         int, typer.Option(min=1, help="Start this many processes, one per GPU, as one node.")
     ] = 1,
-    device: Annotated[
-        str, typer.Option(help="cuda:K shows the script only the K-th GPU, or group of GPUs.")
-    ] = "cpu",
+    local_steps: Annotated[
+        int | None, _option(None, "The steps between the rounds of a method with local steps.", 1)
+    ] = None,
+    topology: Annotated[
+        str | None, _option(None, "The graph of a gossip method, such as ring.")
+    ] = None,
     min_replicas: Annotated[
         int | None,
-        _for_host_file(
-            "Train on while so many machines are left (default: a majority; with --ddp, all).", 1
-        ),
-    ] = None,
-    run: Annotated[
-        str | None, _for_host_file("A name for this run. Machines with another cannot join it.")
-    ] = None,
-    timeout_s: Annotated[
-        float | None,
-        _for_host_file(f"Go on without a machine that is silent so long ({TIMEOUT_S:g}).", 0.1),
-    ] = None,
-    hang_timeout_s: Annotated[
-        float | None,
-        _for_host_file(f"Restart a script whose batch takes longer ({HANG_TIMEOUT_S:g}).", 1),
-    ] = None,
-    save_every_s: Annotated[
-        float | None,
-        _for_host_file(
-            f"Save the state in the run folder so often ({SAVE_EVERY_S:g}); 0 never.", 0
+        _option(
+            LONG_RUNS,
+            "Train on while so many machines are left (default: a majority; with --ddp, all).",
+            1,
         ),
     ] = None,
     max_restarts: Annotated[
         int | None,
-        _for_host_file(
+        _option(
+            LONG_RUNS,
             f"Restarts in a row after which the run has not advanced ({MAX_RESTARTS}). With --ddp, "
             "restarts of all ranks (0).",
             0,
@@ -127,84 +128,116 @@ def launch(
     ] = None,
     grace_s: Annotated[
         float | None,
-        _for_host_file("The time that a script has to save when it is stopped (90).", 0),
+        _option(LONG_RUNS, "The time that a script has to save when it is stopped (90).", 0),
     ] = None,
-    start_method: Annotated[
-        StartMethod | None,
-        _for_host_file(
-            "Fork the script from a process that has imported torch, or spawn a new interpreter "
-            "(default: fork for a fleet on one Linux host, otherwise spawn)."
-        ),
+    timeout_s: Annotated[
+        float | None,
+        _option(LONG_RUNS, f"Go on without a machine that is silent so long ({TIMEOUT_S:g}).", 0.1),
     ] = None,
-    bind: Annotated[
-        str | None, _for_host_file("Where to listen, if not at the port in the host file.")
+    hang_timeout_s: Annotated[
+        float | None,
+        _option(LONG_RUNS, f"Restart a script whose batch takes longer ({HANG_TIMEOUT_S:g}).", 1),
     ] = None,
     metrics: Annotated[
-        str | None, _for_host_file("Serve Prometheus metrics at this port, or host:port.")
+        str | None, _option(LONG_RUNS, "Serve Prometheus metrics at this port, or host:port.")
     ] = None,
-    continues: Annotated[
-        bool,
-        typer.Option(
-            "--continue",
-            help="Train on from the saved state, although request_stop() has finished the run.",
-            rich_help_panel=PANEL,
-        ),
-    ] = False,
-    seed: Annotated[
-        int | None,
-        _for_host_file("The seed of a fleet's speeds, jitter and outages (0).", 0),
-    ] = None,
-    algorithm: Annotated[
-        str | None,
-        _for_host_file(
-            "A method in place of the script's, such as ddp or motef-pairs (with --ddp: allreduce)."
-        ),
-    ] = None,
-    topology: Annotated[
-        str | None, _for_host_file("A graph in place of the script's, such as ring.")
-    ] = None,
-    balance: Annotated[
-        str | None,
-        _for_host_file(
-            "Give slow ranks less of each step: batch-size with --ddp, micro-batches with "
-            "--script, or none."
-        ),
-    ] = None,
-    metric: Annotated[
-        list[str] | None,
-        _for_host_file(
-            "With --ddp, record the number that rank 0 prints after this text or regular "
-            "expression. It may be repeated."
-        ),
-    ] = None,
-    local_steps: Annotated[
-        int | None, _for_host_file("A number of local steps in place of the script's.", 1)
-    ] = None,
-    module: Annotated[
-        str, typer.Option("--module", "-m", help="In place of --script, a module as for python -m.")
-    ] = "",
     include: Annotated[
         list[str] | None,
-        _for_host_file(
-            "With --hosts or on Ray, also copy this path or pattern. It may be repeated."
+        _option(
+            COPYING, "With --hosts or on Ray, also copy this path or pattern. It may be repeated."
         ),
     ] = None,
     exclude: Annotated[
         list[str] | None,
-        _for_host_file("With --hosts or on Ray, do not copy what matches this .gitignore line."),
+        _option(COPYING, "With --hosts or on Ray, do not copy what matches this .gitignore line."),
     ] = None,
     env: Annotated[
         list[str] | None,
-        _for_host_file("With --hosts, give all workers this variable: NAME or NAME=VALUE."),
+        _option(COPYING, "With --hosts, give all workers this variable: NAME or NAME=VALUE."),
     ] = None,
     dry_run: Annotated[
         bool,
         typer.Option(
             "--dry-run",
             help="With --hosts, list the files that would be copied, and start nothing.",
-            rich_help_panel=PANEL,
+            rich_help_panel=COPYING,
         ),
     ] = False,
+    engine: Annotated[
+        str | None,
+        _option(FLEETS, "With --fleet, ray or \"ray(address='auto')\" (default: plain processes)."),
+    ] = None,
+    pace: Annotated[
+        float | None,
+        _option(FLEETS, "Least real seconds per emulated second (default: as fast as possible)."),
+    ] = None,
+    seed: Annotated[
+        int | None,
+        _option(FLEETS, "The seed of a fleet's speeds, jitter and outages (0).", 0),
+    ] = None,
+    start_method: Annotated[
+        StartMethod | None,
+        _option(
+            FLEETS,
+            "Fork the script from a process that has imported torch, or spawn a new interpreter "
+            "(default: fork for a fleet on one Linux host, otherwise spawn).",
+        ),
+    ] = None,
+    script: Annotated[
+        Path | None,
+        typer.Option(
+            rich_help_panel=PORTS, help="A script with DistributedOptimizer or offbeat.join."
+        ),
+    ] = None,
+    module: Annotated[
+        str,
+        typer.Option(
+            "--module",
+            "-m",
+            rich_help_panel=PORTS,
+            help="In place of --script, a module as for python -m.",
+        ),
+    ] = "",
+    save_every_s: Annotated[
+        float | None,
+        _option(
+            PORTS, f"Save the state in the run folder so often ({SAVE_EVERY_S:g}); 0 never.", 0
+        ),
+    ] = None,
+    continues: Annotated[
+        bool,
+        typer.Option(
+            "--continue",
+            help="Train on from the saved state, although request_stop() has finished the run.",
+            rich_help_panel=PORTS,
+        ),
+    ] = False,
+    device: Annotated[
+        str,
+        typer.Option(
+            rich_help_panel=PORTS,
+            show_default=False,
+            help="cuda:K shows the script only the K-th GPU, or group of GPUs. An unchanged "
+            "script chooses its own, by LOCAL_RANK.",
+        ),
+    ] = "cpu",
+    name: Annotated[
+        str,
+        typer.Option(
+            "--name",
+            "--node",
+            rich_help_panel=ONE_MACHINE,
+            help="The name of this node and of its key.",
+        ),
+    ] = "",
+    folder: Keys = None,
+    run: Annotated[
+        str | None,
+        _option(ONE_MACHINE, "A name for this run. Machines with another cannot join it."),
+    ] = None,
+    bind: Annotated[
+        str | None, _option(ONE_MACHINE, "Where to listen, if not at the port in the host file.")
+    ] = None,
     copy: Annotated[
         Path | None, typer.Option(help="For --hosts, the host's copy of the project.", hidden=True)
     ] = None,
