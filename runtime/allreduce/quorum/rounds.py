@@ -277,6 +277,11 @@ class QuorumRounds:
         if self.is_ready and self._attempt is not None and values.is_same(self._attempt.values):
             self._attempt.ready = ready
 
+    @property
+    def is_sending(self) -> bool:
+        """Whether the round has started, with an update or with its early buckets."""
+        return self._attempt is not None
+
     def contribute(self, values: RoundValues | NDArray, note: bytes) -> None:
         """Submit this node's update for the current round. The ``values`` must not change."""
         assert self._pending is None

@@ -40,6 +40,7 @@ class LockStepPayload(NamedTuple):
             with a closure averages several times.
         info: The layouts of the parameters' gradients.
         speed: With ``balance``, this replica's speed.
+        drops_errors: Whether the rounding errors belong to a mean that the script has discarded.
     """
 
     values: Array | None
@@ -48,6 +49,7 @@ class LockStepPayload(NamedTuple):
     averaging: int
     info: BatchInfo
     speed: Speed
+    drops_errors: bool = False
 
 
 class PartialSum(msgspec.Struct, array_like=True):
@@ -92,6 +94,9 @@ class LockStepUpdates(Updates[GradientDetail]):
         note.report = [payload.weight, payload.averaging]
         note.infos, note.speed = [payload.info], payload.speed
         return self.make_early_values(payload)
+
+    def drops_errors(self, handovers: Sequence[Handover]) -> bool:
+        return any(one.payload.drops_errors for one in handovers if one.payload)
 
     def may_send_early(self, times: RoundTimes, now_s: float) -> bool:
         return True

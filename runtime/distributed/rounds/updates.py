@@ -87,6 +87,10 @@ class Updates[DetailT](ABC):
         """
         return False
 
+    def drops_errors(self, handovers: Sequence[Handover]) -> bool:
+        """Return whether these updates must be sent without the earlier rounding errors."""
+        return False
+
     def take_held(self) -> Step[DetailT] | None:
         """Return a step on whatever the rounds have held back, since the replicas meet now."""
         return None

@@ -173,7 +173,9 @@ class AllReduceStepper(Stepper):
     def _end_averaging(self, wrapper: Optimizer, number: int) -> None:
         # A script that updates its weights by hand may accumulate beyond what counts as a step.
         is_by_hand = not getattr(self._optimizers.in_use[number], "originals", True)
-        if self._earlier is not None and not is_by_hand:
+        if self._earlier is not None and is_by_hand:
+            self._earlier.note_step()
+        elif self._earlier is not None:
             self._earlier.forget()
         if self._remote is not None:
             self._remote.end_step()

@@ -23,12 +23,15 @@ class EarlierMeans:
 
     Attributes:
         copies: The copies by the parameter's index. They are equal on all ranks.
+        were_dropped: Whether the script has discarded the last means without a step, as after an
+            attack's pass. Their rounding errors must not enter the next gradient.
     """
 
     def __init__(self, parameters: Sequence[Tensor]) -> None:
         self._parameters = parameters
         self._means: dict[int, tuple[weakref.ref[Tensor], int]] = {}  # with their versions
         self.copies: dict[int, Tensor] = {}
+        self.were_dropped = self._has_stepped = False
         hook = partial(_before_gradient, weakref.ref(self))
         self._hooks = [p.register_hook(hook) for p in parameters]
 
@@ -37,6 +40,7 @@ class EarlierMeans:
         gradients = ((index, p.grad) for index, p in enumerate(self._parameters))
         self._means = {i: (weakref.ref(g), get_version(g)) for i, g in gradients if g is not None}
         self.copies = {}
+        self.were_dropped = self._has_stepped = False
 
     def copy_means(self) -> None:
         """Copy the means that are unchanged, unless that has been done."""
@@ -45,6 +49,11 @@ class EarlierMeans:
             mean = self._parameters[index].grad
             if mean is not None and mean is reference() and get_version(mean) == version:
                 self.copies[index] = get_local(mean).detach().clone()
+        self.were_dropped |= bool(means) and not (self.copies or self._has_stepped)
+
+    def note_step(self) -> None:
+        """Note that the script has used the means, and may go on adding to them."""
+        self._has_stepped = True
 
     def forget(self) -> None:
         """Note that an optimiser has used the means."""

@@ -79,7 +79,8 @@ class GradientAverager:
             ranks' speeds in front of the flags.
         earlier: Keeps a step's earlier means out of the compressed values, if there are such.
         on_means: Averages the gradients and sends the speeds in place of this object. It is for
-            ``offbeat launch``, where ``transport`` does not reach the other replicas.
+            ``offbeat launch``, where ``transport`` does not reach the other replicas. It gets
+            whether to drop the rounding errors first.
 
     Attributes:
         compressed: Sends the buckets, if there is a compressor.
@@ -104,7 +105,7 @@ class GradientAverager:
         counts: Counter[str],
         divider: MicroBatchDivider | None,
         earlier: EarlierMeans | None,
-        on_means: Callable[[], None] | None,
+        on_means: Callable[[bool], None] | None,
     ) -> None:
         self._parameters = parameters
         self._trainable = list(parameters.trainable.values())
@@ -161,6 +162,10 @@ class GradientAverager:
     @property
     def _earlier_means(self) -> dict[int, Tensor]:
         return {} if self._earlier is None else self._earlier.copies
+
+    @property
+    def _drops_errors(self) -> bool:
+        return self._earlier is not None and self._earlier.were_dropped
 
     # -- The backward pass -----------------------------------------------------------------------
 
@@ -244,6 +249,8 @@ class GradientAverager:
         if not self._sums:
             self.release_late_ranks()
             self._weight = self._on_start()
+            if self.compressed is not None and self._drops_errors:
+                self.compressed.clear_errors()
         indices, dtype = self._buckets[len(self._sums)]
         sizes = [self._parameters.sizes[index] for index in indices]
         flag_count = 2 * len(self._trainable) + TOTALS if is_last else 0
@@ -340,7 +347,7 @@ class GradientAverager:
             if self._divider is not None:
                 self._divider.end_work()
             with nullcontext() if earlier is None else earlier.subtracted():
-                self._on_means()
+                self._on_means(self._drops_errors)
         if earlier is not None:
             earlier.note_means()
         self.is_averaged = True

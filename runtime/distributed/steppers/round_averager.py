@@ -154,8 +154,8 @@ class RoundAverager(RoundMethod[GradientDetail]):
             self.ddp.accept_mean()
 
     @torch.no_grad()
-    def average(self) -> None:
-        """Send the gradients, and wait for their mean."""
+    def average(self, drops_errors: bool) -> None:
+        """Send the gradients, perhaps without the rounding errors, and wait for their mean."""
         if self.is_void:
             return
         if self._averagings and self._is_warmup:
@@ -165,11 +165,13 @@ class RoundAverager(RoundMethod[GradientDetail]):
                 "out."
             )
         if self.ddp is None:
-            self._exchange_gradients({})
+            self._exchange_gradients({}, drops_errors)
         else:
             self.ddp.average(self._exchange_gradients)
 
-    def _exchange_gradients(self, settings: Settings) -> Settings | None:
+    def _exchange_gradients(
+        self, settings: Settings, drops_errors: bool = False
+    ) -> Settings | None:
         """Return the ``settings`` of one replica, the same on all; None if no mean has come."""
         parameters, rounds, divider = self._parameters, self.rounds, self._divider
         trainable = parameters.parameters()
@@ -197,6 +199,7 @@ class RoundAverager(RoundMethod[GradientDetail]):
             averaging=self._averagings,
             info=info,
             speed=UNKNOWN_SPEED if divider is None else divider.own_speed,
+            drops_errors=drops_errors,
         )
         no_gradients = replace(info, layouts=dict.fromkeys(range(len(trainable)), MISSING))
         empty = payload._replace(values=None, weight=0.0, info=no_gradients)

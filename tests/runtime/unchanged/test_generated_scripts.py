@@ -39,7 +39,7 @@ def test_fixed_seeds_with_outages():
 
 
 @pytest.mark.wide
-@pytest.mark.parametrize("seed", [100137, 200683, 200770, 300372, 401174, 501285])
+@pytest.mark.parametrize("seed", [100137, 200683, 200770, 300372, 401174, 501285, 601105])
 def test_rare_combinations(seed):
     assert not check_seeds(seed, 1).get("faults")
 

@@ -359,6 +359,8 @@ class PeerExchange:
             self._last_wait = self._describe_wait()
         self._sent_s = now_s
         journal.note(RoundEntered, self._member.position.digest.hex())
+        if self._member.updates.drops_errors(handovers) and not self._rounds.is_sending:
+            self._rounds.clear_errors()
         self._rounds.contribute(values, msgspec.msgpack.encode(whole_note))
 
     def take_round(self, now_s: float) -> FinishedRound:
