@@ -113,7 +113,7 @@ class ScriptBatches:
         self._seen_size = seen_size
         self._fetches, current = self.loaders.fetches, self.loaders.training
         if current is not None and not self._steps:
-            self._calls.first_size = current.batch_size
+            self._calls.first_size = self._calls.given_size = current.batch_size
         self._share_size()
 
     def _share_size(self) -> None:

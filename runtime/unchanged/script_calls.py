@@ -42,7 +42,8 @@ class ScriptCalls:
 
     Attributes:
         obstacle: Why the batches cannot be resized; or "".
-        has_batch_shape: Whether a tensor of the first step was as long as the batch.
+        has_batch_shape: Whether a tensor of the first steps was as long as the batch.
+        given_size: The size that the script gives its batches, from its first forward pass on.
         first_size: The size of the script's batches during its first step, and otherwise None.
         size: That of this rank's last batch, once any rank's may be resized; before that None.
         on_call: Is called before each call, with whether all ranks make it.
@@ -58,6 +59,7 @@ class ScriptCalls:
         self._checked: set[Hashable] = set()
         self._obstacle = ""
         self.first_size: int | None = None
+        self.given_size: int | None = None
         self.size: int | None = None
         self.is_timed = False
         self.on_call: Callable[[bool], None] = lambda has_all_ranks: None
@@ -107,7 +109,8 @@ class ScriptCalls:
 
     def _check_shape(self, name: str, call: CollectiveCall) -> None:
         sent = call.tensors[-1]
-        self.has_batch_shape |= sent.shape[:1] == (self.first_size,)
+        if self._followed_steps:  # a call may precede the first step's forward pass
+            self.has_batch_shape |= sent.shape[:1] == (self.given_size,)
         # A loss that is repeated for each sample may have a fixed length.
         has_features = sent.ndim > 1 or sent.dtype == torch.int64
         if "gather" in name and has_features and sent.shape[:1] == (self.first_size,):
