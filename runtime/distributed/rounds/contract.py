@@ -228,6 +228,9 @@ class Rounds(Protocol):
     def wait_for_rounds(self, rounds: int) -> None:
         """Apply means until the total number of ended rounds has reached ``rounds``."""
 
+    def is_absent(self, replica: int) -> bool:
+        """Return whether a replica has gone, also if no round has shown that yet."""
+
     def wait_until(self, is_done: Callable[[], bool]) -> None:
         """Apply the means that have arrived, and wait for more until ``is_done()`` is True."""
 

@@ -326,7 +326,8 @@ class AsGradStepper(LateGradientStepper[ServerDetail]):
 
         Those that have the jobs may then be waiting for this one in a collective call.
         """
-        return all(self._run_steps[replica] >= run_step for replica in self._workers)
+        present = (replica for replica in self._workers if not self.rounds.is_absent(replica))
+        return all(self._run_steps[replica] >= run_step for replica in present)
 
     def _warn_of_unassigned_batch(self, job: int) -> None:
         if self._loop_thread is None and (job == NO_JOB or self._server.get_start(job)):

@@ -243,6 +243,9 @@ class StoreRounds:
         self.free_s = time.monotonic()
         self.catch_up()
 
+    def is_absent(self, replica: int) -> bool:
+        return False  # the job ends if a rank does
+
     def wait_until(self, is_done: Callable[[], bool]) -> None:
         self.catch_up()
         while not is_done():

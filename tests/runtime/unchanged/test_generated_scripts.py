@@ -51,7 +51,7 @@ def test_rare_combinations_of_the_core_methods(seed):
 
 
 @pytest.mark.wide
-@pytest.mark.parametrize("seed", [1039])
+@pytest.mark.parametrize("seed", [1039, 2182, 2212])
 def test_rare_combinations_with_outages(seed):
     assert not check_seeds(seed, 1, generated_outage_runs).get("faults")
 

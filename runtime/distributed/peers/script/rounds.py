@@ -139,6 +139,9 @@ class PeerRounds:
         self._session.wait(lambda: not mailbox.handovers or mailbox.rounds >= rounds or None)
         self.free_s = clock.read_s()
 
+    def is_absent(self, replica: int) -> bool:
+        return replica in self._session.member.reasons
+
     def wait_until(self, is_done: Callable[[], bool]) -> None:
         self._session.wait(
             lambda: is_done() or self._session.script.pending is not None or None, is_for_batch=True

@@ -302,6 +302,7 @@ class PeerExchange:
             self._member.reasons[node] = why
             end_s = now_s + self._launch.hang_timeout_s if has_crashed else now_s
             self._member.restarting[node] = end_s
+            self._mailbox.changed.notify_all()  # the script may be waiting for that machine
 
     # -- A round ---------------------------------------------------------------------------------
 
