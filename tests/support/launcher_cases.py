@@ -106,8 +106,9 @@ def note(folder, kind, **fields):
 
 
 def note_batch(folder, step, indices, rate):
-    """The second rank is three times as slow."""
-    time.sleep((0.5 if (folder / "slow").exists() else 0.01) * (3 if find_place()[0] == 1 else 1))
+    """The second rank is slower. With balance, it is so by more than a busy machine can hide."""
+    slowdown = (10 if "balance" in folder.name else 3) if find_place()[0] == 1 else 1
+    time.sleep((0.5 if (folder / "slow").exists() else 0.01) * slowdown)
     note(folder, "batches", step=step, indices=indices.tolist(), rate=rate)
 
 
