@@ -152,7 +152,7 @@ class UnchangedProcess:
             self._courier = self._lead_machine() if self._is_leader else self._follow_leader()
             if self._supervision is not None:
                 self._supervision.courier = self._courier
-        store: dist.Store = self._store.clone() if hasattr(self._store, "clone") else self._store
+        store: dist.Store = self._store.clone()
         if self._launch.uses_own_backend:
             store = self._connect_to_master()
         store = dist.PrefixStore(f"start {next(self._starts)}", store)

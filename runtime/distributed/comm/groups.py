@@ -190,7 +190,7 @@ def open_store(prefix: str, for_threads: bool = False) -> dist.Store:
     stores = _stores.setdefault(world, {})
     if for_threads not in stores:
         store = get_group_store(world)
-        stores[for_threads] = store.clone() if hasattr(store, "clone") else store  # older torch
+        stores[for_threads] = store.clone()
     return dist.PrefixStore(prefix, stores[for_threads])
 
 
