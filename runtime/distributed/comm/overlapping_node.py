@@ -1,7 +1,18 @@
-"""A node whose compressed messages are encoded, sent and decoded during its next gradient.
+"""A gossip node that exchanges its messages while the script computes the next gradient.
 
-None of that needs the gradient, so it changes no bit. The node of a large model also keeps one sum
-in place of its neighbours' copies, which rounds differently from a ``DistributedNode``.
+A gossip method has two hooks in each round: ``ask`` returns the weights at which to compute a
+gradient, and ``tell`` receives that gradient. A compressed method such as MoTEF sends two parts to
+its neighbours (see ``gossip/node/parts.py``). It reads their *early* parts before ``ask``, and
+their *late* parts before ``tell``.
+
+A plain ``DistributedNode`` encodes, sends and decodes both parts within ``optimizer.step()``. None
+of that depends on the next gradient, so this node can postpone it:
+
+    script's thread   accept(gradient)   forward and backward pass    accept(next gradient)
+    second thread                        send_queued(), mix_ahead()
+
+The results are bitwise the same. Independently of that, the node of a large model keeps one
+weighted sum in place of a copy of each neighbour, which saves memory but rounds differently.
 """
 
 from collections.abc import Sequence
@@ -21,23 +32,29 @@ MIN_SUMMED_SIZE = 2**17  # a smaller model keeps a copy of each neighbour, as th
 
 
 def can_overlap(network: Network) -> bool:
-    """Return whether a second thread can do that work, and whether there is enough of it."""
+    """Return whether a second thread pays off: for a large, compressed model on the host."""
     has_two_parts = [part.kind for part in network.parts] == [EARLY, LATE]
     is_large = network.device is None and network.settings.model.dim > SLICE_SIZE
     return has_two_parts and is_large and network.is_builtin and not network.method.exact
 
 
 class OverlappingNode(DistributedNode):
-    """If it ``postpones``, its owner calls ``send_queued`` and ``mix_ahead`` after each ``accept``.
+    """One rank's gossip node. Its saved state loads with and without postponing.
 
-    Another thread may do that, until the next call of any method. A state loads either way.
+    Args:
+        network: The method and its graph.
+        transport: Carries the messages.
+        postpones: Whether ``accept`` only queues its messages. The caller must then run
+            ``send_queued`` and ``mix_ahead`` after each ``accept``, on any thread, and wait for
+            both before it calls another method.
     """
 
     def __init__(self, network: Network, transport: NodeTransport, postpones: bool) -> None:
         super().__init__(network, transport)
         self.postpones = postpones
+        # The round, the neighbours and the parts of each message that is yet to be sent:
         self._queued: list[tuple[int, LocalView, Sequence[MessagePart]]] = []
-        self._has_early_mix = False  # of the next round
+        self._has_early_mix = False  # whether the next round's early parts are mixed in already
         if postpones:
             retain_memory_of_threads(share_heaps=False)
 
@@ -50,14 +67,15 @@ class OverlappingNode(DistributedNode):
     def _send_parts(
         self, k: int, view: LocalView, parts: Sequence[MessagePart]
     ) -> tuple[list[Effect], int]:
-        if not self.postpones or (k == self.round and parts[0].kind == EARLY):  # it is needed now
+        is_needed_now = k == self.round and parts[0].kind == EARLY  # before this round's ask
+        if is_needed_now or not self.postpones:
             return super()._send_parts(k, view, parts)
         self._queued.append((k, view, parts))
         return [], 0
 
     @property
     def accepts_formulas(self) -> bool:
-        """Whether the gradient of the next ``accept`` may be a formula. It is used at once."""
+        """Whether ``accept`` takes a gradient as a ``Formula``, which is arithmetic yet to run."""
         return self.is_initialized and self.network.is_elementwise and is_sliced(self.node.x)
 
     def _load_gradient(self, gradient: Any) -> Any:
@@ -72,13 +90,13 @@ class OverlappingNode(DistributedNode):
         while self._queued:
             k, view, parts = self._queued.pop(0)
             _, nbytes = super()._send_parts(k, view, parts)
-            if k > self.round:
+            if k > self.round:  # the bytes count in the round that they belong to
                 self.early_bytes = nbytes
             else:
                 self.counts["bytes"] += nbytes
 
     def mix_ahead(self) -> None:
-        """Wait for the neighbours' messages, and add them to the public copies."""
+        """Receive and mix this round's late parts, and the next round's early ones."""
         assert self.current is not None
         self._mix_parts(self.current, self._before_tell)
         k, early = self.round + 1, self._parts[EARLY]
