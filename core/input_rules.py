@@ -6,8 +6,9 @@ Version 1 numbers networkx nodes in insertion order, ignores self-loop weights, 
 and graphs by position, and keeps spaces and Unicode forms in names apart. Version 2 guesses where a
 table is ambiguous: any " #" starts a comment, edge lists are undirected, and day numbers are
 seconds. Version 3 lets stray quotation marks swallow rows, takes the column "Unnamed: 0" and a
-total outside the first column for data, and accepts weighted edges that cannot mix and Slurm jobs
-without a state. Version 4 is described in the manual's pages on graphs and data.
+total outside the first column for data, and accepts weighted edges that cannot mix, Slurm jobs
+without a state and a hub's truncated data.
+Version 4 is described in the manual's pages on graphs and data.
 """
 
 from collections.abc import Iterator

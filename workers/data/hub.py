@@ -13,7 +13,7 @@ from urllib.parse import quote
 import msgspec
 
 from offbeat.core.errors import ConfigError, suggest_name
-from offbeat.core.logs import log
+from offbeat.core.input_rules import is_lenient
 
 HUB = "hf:"
 ENDPOINT = "https://huggingface.co"
@@ -85,7 +85,7 @@ def fetch(source: str) -> None:
     """Download ``hf:owner/name`` or ``hf:owner/name/subset/split``, unless it is cached.
 
     The subset may be omitted if there is only one, and the split defaults to "train". Of some data
-    sets the hub offers only the first 5 GB, which causes a warning. HF_ENDPOINT selects a mirror.
+    sets the hub offers only the first 5 GB, which is refused. HF_ENDPOINT selects a mirror.
     HF_TOKEN, or the token of ``hf auth login``, opens private and gated data sets.
 
     Raises:
@@ -97,11 +97,10 @@ def fetch(source: str) -> None:
         folder.rmdir()  # only if it is empty, which an earlier release could leave behind
     if not folder.exists():
         _download(source, {_parse_source(source)[3] or "train": ""}, folder)
-    if any(folder.glob(f"{PARTIAL}*")):
-        log.warning(
-            "%s: only the first 5 GB are used, because the hub converts no more to parquet. To use "
-            "all of the data, download them yourself and pass their folder.",
-            source,
+    if any(folder.glob(f"{PARTIAL}*")) and not is_lenient():
+        raise ConfigError(
+            f"{source}: the hub offers only the first 5 GB as parquet. Download all of the data "
+            f'yourself and pass their folder, or pass "{folder}" to train on that part.'
         )
 
 

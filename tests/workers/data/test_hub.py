@@ -7,6 +7,7 @@ import pytest
 from mock_hub import TOKEN, serve_hub
 
 from offbeat import ConfigError
+from offbeat.core import input_rules
 from offbeat.deploy import shipping
 from offbeat.runtime.experiment import files
 from offbeat.workers.data import hub, load
@@ -24,8 +25,8 @@ def site(tmp_path, monkeypatch):
         yield server
 
 
-def load_values():
-    return load(SOURCE, target="label")[0].ravel().tolist()
+def load_values(source=SOURCE):
+    return load(source, target="label")[0].ravel().tolist()
 
 
 def test_the_token_opens_a_gated_data_set_and_its_absence_is_named(site, monkeypatch):
@@ -82,13 +83,17 @@ def test_an_empty_list_is_not_cached(site, listing):
 
 
 @pytest.mark.parametrize("is_listed_as_partial", [False, True])
-def test_a_truncated_data_set_is_reported_at_every_use(site, caplog, is_listed_as_partial):
+def test_a_truncated_data_set_is_refused_at_every_use(site, is_listed_as_partial):
     if is_listed_as_partial:
         site.data["ab/table"] = {"default": {"partial-train": SHARDS}}
     else:
         site.partial.add("ab/table")
-    assert load_values() == load_values() == [1.0, 1.5, 2.0, 2.5]
-    assert sum("only the first 5 GB" in message for message in caplog.messages) == 2
+    for _ in range(2):
+        with pytest.raises(ConfigError, match="only the first 5 GB") as caught:
+            load_values()
+    assert load_values(str(caught.value).split('"')[1]) == [1.0, 1.5, 2.0, 2.5]
+    with input_rules.use(input_rules.LENIENT):  # a stored run continues
+        assert len(load_values()) == 4
 
 
 def test_shakespeare_is_running_text_for_lm_and_refused_by_mlp(site, tmp_path):
