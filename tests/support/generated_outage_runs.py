@@ -118,6 +118,8 @@ def compare_survivors(case, survivors, reference):
 
 def check_case(case):
     """Run a case. ``Outcome.refusal`` also says why a run has ended early."""
+    if max(case.lost) >= case.script.ranks:  # it has been shrunk too far
+        return Outcome(is_valid=False)
     reference = run_script(generated_runs.Case(case.habits), is_plain=True)
     if not reference.has_ended:
         return Outcome(is_valid=False)

@@ -300,6 +300,7 @@ def check_seeds(seeds, shows_scripts=True, draw_case=draw_case, check_case=check
         totals[f"refused {group}"] += bool(outcome.refusal)
         if outcome.fault:
             totals["faults"] += 1
+            print(f"seed {seed} fails, and is being shrunk", flush=True)
             small = shrink(case, check_case)
             print(f"seed {seed}: {small}: {check_case(small).fault or outcome.fault}", flush=True)
             print(small.script.write() if shows_scripts else "")
