@@ -135,7 +135,8 @@ def check_case(case):
     if found := re.search(r"(?:because|algorithm:) (.*?)\. (?:Use \w+|Leave balance out)", output):
         is_listed = any(part in found[1] for part in generated_core_runs.REFUSALS)
         return Outcome("" if is_listed else f"an unknown refusal: {found[1]}", found[1])
-    if not (model or "end" in ranks[0]):
+    has_trained = any("weights" in rank for rank in ranks)  # before a step, nothing is saved
+    if has_trained and not (model or "end" in ranks[0]):
         return Outcome(f"no model is on disk:\n{describe_errors(output)}")
     if code:
         found = re.search(NEEDS_A_RANK, output)
