@@ -110,7 +110,7 @@ def test_the_launchers_address_replaces_the_scripts(monkeypatch):
 
 def test_a_missing_script_and_missing_gpus_are_refused(tmp_path):
     with pytest.raises(offbeat.ConfigError, match="--script: there is no file"):
-        launch(tmp_path / "train.py", "tcp://127.0.0.1:1")
+        launch("tcp://127.0.0.1:1", script=tmp_path / "train.py")
     with pytest.raises(
         offbeat.ConfigError, match='needs 4 GPUs, but CUDA_VISIBLE_DEVICES is "0,1"'
     ):
@@ -120,7 +120,7 @@ def test_a_missing_script_and_missing_gpus_are_refused(tmp_path):
 @pytest.mark.parametrize("options", [{}, {"hosts": Path("hosts.toml")}])
 def test_a_missing_toml_file_is_named(tmp_path, options):
     with pytest.raises(offbeat.ConfigError, match=r"there is no file .*missing\.toml"):
-        launch(Path(__file__), str(tmp_path / "missing.toml"), name="a", **options)
+        launch(str(tmp_path / "missing.toml"), script=Path(__file__), name="a", **options)
 
 
 def test_a_path_that_may_be_a_mistaken_host_file_is_reported(tmp_path, capsys):

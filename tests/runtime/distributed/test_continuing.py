@@ -121,4 +121,4 @@ def test_the_flag_needs_a_saved_state(launch, settings):
 )
 def test_the_command_refuses_the_flag_where_it_has_no_use(options, text):
     with pytest.raises(ConfigError, match=f"--continue .*{text}"):
-        command.launch(Path(__file__), continues=True, **options)
+        command.launch(script=Path(__file__), continues=True, **options)
