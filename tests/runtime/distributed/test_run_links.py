@@ -4,6 +4,7 @@ from collections import deque
 
 import pytest
 
+from offbeat.runtime.distributed.peers.disk.attempts import PEER_END, PeerEnd, read_line
 from offbeat.runtime.distributed.peers.group import run_links
 from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings
 from offbeat.runtime.gossip.live.messages import Envelope
@@ -37,19 +38,19 @@ class HeldLinks:
 
 
 @pytest.fixture
-def exit_codes(monkeypatch):
-    codes = []
-    monkeypatch.setattr(run_links.os, "_exit", codes.append)
-    monkeypatch.setattr(run_links, "NOTICE_S", 0.2)
-    return codes
+def read_codes(tmp_path):
+    """Return a function that lists the exit codes that the machines have reported, or else 0."""
+    paths = [tmp_path / name / PEER_END for name in NAMES]
+    return lambda: [read_line(path, PeerEnd).code for path in paths]
 
 
 @pytest.fixture
-def machines(exit_codes):
+def machines(tmp_path):
     """Return the links of three machines whose run has formed."""
     inboxes, machines = [deque() for _ in NAMES], []
     for index in range(3):
-        launch = LaunchSettings(NAMES, [], [1] * 3, index, "", 1)
+        (scratch := tmp_path / NAMES[index]).mkdir()
+        launch = LaunchSettings(NAMES, [], [1] * 3, index, "", min_replicas=3, scratch=str(scratch))
         machine = run_links.RunLinks(launch, run_links.Greeting())
         machine.links = HeldLinks(index, inboxes, machine._read_inputs)
         machines.append(machine)
@@ -63,20 +64,20 @@ def lose(name):
     return LinkEvent(NAMES.index(name), False, CLOSED)
 
 
-def test_a_machine_that_sees_a_survivor_end_first_names_the_lost_one(machines, exit_codes, capsys):
+def test_a_machine_that_sees_a_survivor_end_first_names_the_lost_one(machines, read_codes, capsys):
     a, b, _ = machines
     a.links.deliver(lose("c"))
     a.wait_for_cause()
     a.announce_failure(1, "RuntimeError('Connection closed by peer')")
     a.close()
-    assert exit_codes == [5]  # before the script's own error could end it with 1
+    assert read_codes() == [5, 0, 0]  # and not the 1 of the script's own error
     b.links.deliver(lose("a"), lose("c"))
     b.close()
-    assert exit_codes == [5, 5]
+    assert read_codes() == [5, 5, 0]
     assert capsys.readouterr().err == 2 * f"offbeat: c is lost, because {CLOSED}. All ranks end.\n"
 
 
-def test_a_failure_is_reported_with_its_own_machine(machines, exit_codes, capsys):
+def test_a_failure_is_reported_with_its_own_machine(machines, read_codes, capsys):
     a, b, c = machines
     c.announce_failure(1, "no disk")
     a.links.deliver()
@@ -84,5 +85,5 @@ def test_a_failure_is_reported_with_its_own_machine(machines, exit_codes, capsys
     b.links.deliver()
     for machine in machines:
         machine.close()
-    assert exit_codes == [5, 5]
+    assert read_codes() == [5, 5, 0]
     assert capsys.readouterr().err == 2 * "offbeat: c has failed: no disk. All ranks end.\n"
