@@ -184,7 +184,8 @@ class LinkChannel(Channel):
     def _read(self, message: Envelope) -> None:
         items: Any = message.items
         if message.frm in self.peers:
-            self._receive(message.frm, items[0], np.frombuffer(items[1] or b"", np.uint8))
+            data = NO_DATA if items[1] is None else np.frombuffer(items[1], np.uint8)
+            self._receive(message.frm, items[0], data)
 
     def _post(self, to: int, header: bytes, data: Bytes, is_model: bool) -> None:
         items = header, data if len(data) else None  # as the links need it
