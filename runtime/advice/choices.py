@@ -26,7 +26,7 @@ class Choice(NamedTuple):
 
     @property
     def algorithm(self) -> str:
-        """Its spec string."""
+        """The spec string of the method with its compressor and options."""
         options = [f"compressor={self.compressor}"] if self.compressor else []
         options += self.options
         return f"{self.method}({', '.join(options)})" if options else self.method
