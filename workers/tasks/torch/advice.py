@@ -53,19 +53,6 @@ def _is_trained(name: str, parts: dict[str, nn.Module]) -> bool:
     return any(parameter.requires_grad for parameter in parts[name].parameters())
 
 
-def warn_of_sync_batchnorm(module: nn.Module) -> None:
-    """Warn that ``SyncBatchNorm`` layers do not share their statistics."""
-    from torch import nn
-
-    if any(isinstance(part, nn.SyncBatchNorm) and part.training for part in module.modules()):
-        log.warning(
-            "TorchTask: SyncBatchNorm acts as a plain BatchNorm here. Workers compute "
-            "independently, so each normalises with the statistics of its own batch, which hurts "
-            "with small batches or non-IID data. Use GroupNorm, or keep your own training loop "
-            "with offbeat.DistributedOptimizer."
-        )
-
-
 def warn_of_random_collate(trial: Trial, samples: Samples) -> None:
     """Warn if evaluation would use a collate function that changes samples at random."""
     with trial.seeding():
@@ -76,21 +63,4 @@ def warn_of_random_collate(trial: Trial, samples: Samples) -> None:
             "Pass eval_collate= to evaluate on unchanged samples, for example "
             "torch.utils.data.default_collate. If the draws belong to evaluation, as in masked "
             "language modelling, pass the same function as eval_collate."
-        )
-
-
-def warn_of_several_denominators(trial: Trial) -> None:
-    """Warn if no weights make accumulated batches equal to one large batch."""
-    from offbeat.workers.tasks.torch.denominators import Denominators
-
-    model = trial.model
-    with trial.seeding(), model.loaded(trial.x.clone()):
-        batch = trial.load_batch(trial.rows)
-        with Denominators() as denominators:
-            model.plain_loss(*batch)
-    if denominators.is_ambiguous:
-        log.warning(
-            "TorchTask: the loss has several cross-entropies that divide by different counts, so "
-            "accumulate averages the batches equally, which differs from one large batch if those "
-            "counts vary. Use a larger batch instead, or divide all terms by one count."
         )

@@ -80,14 +80,12 @@ class Shortcuts:
     Args:
         trial: The model and a few samples.
         stacks: Whether batches of equally many samples have one shape.
-        foreign: Whether gradients also reach tensors that are not trained.
     """
 
-    def __init__(self, trial: Trial, stacks: bool, foreign: bool) -> None:
+    def __init__(self, trial: Trial, stacks: bool) -> None:
         self._trial = trial
         self._model: TorchModel = trial.model
         self._stacks = stacks
-        self._foreign = foreign
         self._vmap_loops = False  # whether vmap has no batched form of some operation
 
     def _batches(self) -> list[Batch]:
@@ -184,7 +182,7 @@ class Shortcuts:
         model = self._model
         if not self._stacks or model.layout or model.objective or self._loss_learns():
             return False
-        if self._has_hooks or self._foreign or self.recomputes:
+        if self._has_hooks or self.recomputes:
             return False
 
         def trial(seed: Callable[[int], None]) -> bool:
@@ -242,7 +240,7 @@ class Shortcuts:
     def threads(self) -> bool:
         """Whether copies of the model draw nothing, share nothing, and give the same gradient."""
         model = self._model
-        if self._has_hooks or self._foreign or model.device.type != "cpu":
+        if self._has_hooks or model.device.type != "cpu":
             return False
         if any(hasattr(part, "_orig_mod") for part in model.submodules().values()):
             return False  # torch.compile would compile each copy again

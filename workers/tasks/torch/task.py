@@ -305,19 +305,19 @@ class TorchTask(Task):
                 trials.check_evaluation_set(other, name)
         if data.augment is not None:
             trials.check_augmentation(trial, partial(data.augment_batch, number=0))
+        if self.workers > 1:
+            trials.check_no_sync_batchnorm(self.module)
         model.has_batch_denominator = trials.has_batch_denominator(trial)
+        if data.accumulate > 1 and model.has_batch_denominator:
+            trials.check_denominators(trial, len(data.train))
         if self._metrics.functions:
             trials.inspect_metrics(evaluated, self._metrics)
         self._findings = findings._replace(mixes_samples=trials.mixes_samples(evaluated))
 
     def _give_advice(self) -> None:
         advice.warn_of_eval_mode(self.module)
-        if self.workers > 1:
-            advice.warn_of_sync_batchnorm(self.module)
         if not self.task_data.has_eval_collate:
             advice.warn_of_random_collate(self.trial, self.task_data.train)
-        if self.task_data.accumulate > 1 and self._torch_model.has_batch_denominator:
-            advice.warn_of_several_denominators(self.trial)
 
     def _find_matrices(self) -> list[tuple[int, int, int]]:
         """Return the first entry, the rows and the columns of each linear layer's weight."""
@@ -470,7 +470,7 @@ class TorchTask(Task):
         stacks = (
             self.task_data.train.stacks and self.batch != "full" and self.task_data.accumulate == 1
         )
-        return Shortcuts(self.trial, stacks, self._findings.foreign)
+        return Shortcuts(self.trial, stacks)
 
     @cached_property
     def _gradients(self) -> "Gradients":

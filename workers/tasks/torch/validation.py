@@ -12,7 +12,6 @@ import math
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from logging import getLogger
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
@@ -26,15 +25,14 @@ from offbeat.workers.tasks.torch.samples import Batch, WholeBatch, drawn, genera
 from offbeat.workers.tasks.torch.scores import Hits, known, known_of_logits, said
 
 if TYPE_CHECKING:
-    from torch import Tensor
+    from torch import Tensor, nn
     from torch.autograd.graph import Node
 
     from offbeat.workers.tasks.torch.model import TorchModel
 
 
-log = getLogger("offbeat")
 FEW = 8  # the maximum number of samples in a trial batch
-OPTIONAL_BATCHES = 16  # that are searched for parameters without a gradient
+RANDOM_BATCHES = 16  # on which a check runs if its result may depend on the batch
 DTYPES = ("torch.float32", "torch.float64")
 CLOSE = 1e-3  # relative difference up to which two results count as equal apart from rounding
 DETERMINISM_ADVICE = (
@@ -106,14 +104,12 @@ class BatchFindings(NamedTuple):
         hits: Computes which samples are classified correctly; None if that is unknown.
         sample_bytes: The size of one sample's outputs and targets.
         whole_batch: Whether the module is passed dict batches whole.
-        foreign: Whether gradients also reach tensors that are not trained.
         mixes_samples: Whether, in evaluation, a sample's outputs depend on the rest of its batch.
     """
 
     hits: Hits | None = None
     sample_bytes: int = 0
     whole_batch: bool = False
-    foreign: bool = False
     mixes_samples: bool = False
 
 
@@ -225,7 +221,7 @@ def check_training_batch(trial: Trial, accuracy: Hits | None) -> BatchFindings:
     with trial.seeding(), model.loaded(trial.x.clone()):
         inputs, targets = _load_trial_batch(trial)
         outputs, loss = _compute_loss(model, inputs, targets)
-        foreign = _warn_of_foreign_tensors(model, loss)
+        _check_all_parameters_are_trained(model, loss)
         attempt("the backward pass fails", loss.backward)
         with torch.no_grad():
             tensors = torch.is_tensor(outputs) and torch.is_tensor(targets)
@@ -241,7 +237,7 @@ def check_training_batch(trial: Trial, accuracy: Hits | None) -> BatchFindings:
             else:
                 hits = known_of_logits(outputs, targets) if model.loss is None else None
     nbytes = sum(leaf.nbytes for leaf in leaves([outputs, targets]) if not leaf.is_sparse)
-    return BatchFindings(hits, nbytes // count, isinstance(inputs, WholeBatch), foreign)
+    return BatchFindings(hits, nbytes // count, isinstance(inputs, WholeBatch))
 
 
 def check_evaluation_set(trial: Trial, name: str) -> None:
@@ -264,6 +260,44 @@ def inspect_metrics(trial: Trial, metrics: CustomMetrics) -> None:
     with trial.seeding(), model.loaded(trial.x.clone()), model.evaluation_mode(), torch.no_grad():
         inputs, targets = _load_trial_batch(trial)
         metrics.inspect(model.forward(inputs, targets), targets, len(trial.rows))
+
+
+def check_no_sync_batchnorm(module: nn.Module) -> None:
+    """Raise ConfigError for a ``SyncBatchNorm`` layer, which could not share its statistics."""
+    import torch
+
+    for name, part in module.named_modules():
+        if isinstance(part, torch.nn.SyncBatchNorm) and part.training:
+            raise ConfigError(
+                f'TorchTask: "{name}" is a SyncBatchNorm, but workers compute independently, so '
+                "each has only its own batch. Use BatchNorm, or GroupNorm if the batches are small "
+                "or the workers' data differ."
+            )
+
+
+def check_denominators(trial: Trial, samples: int) -> None:
+    """Raise ConfigError if no weights make accumulated batches equal to one large batch.
+
+    That is so if several cross-entropies divide by different counts, and these vary with the batch.
+    """
+    from offbeat.workers.tasks.torch.denominators import Denominators
+
+    model, seen = trial.model, set()
+    shape = (RANDOM_BATCHES, len(trial.job_rows[0]))
+    with trial.seeding(), model.loaded(trial.x.clone()):
+        for rows in rng(0, "trial").integers(samples, size=shape):
+            batch = trial.load_batch(rows)
+            with Denominators() as denominators:
+                model.plain_loss(*batch)
+            if not denominators.values:
+                return
+            seen.add(frozenset(denominators.values))
+    if len(seen) > 1 and max(map(len, seen)) > 1:
+        raise ConfigError(
+            "TorchTask: the loss has several cross-entropies that divide by different counts, "
+            "which vary between batches, so accumulate would not give the gradient of one large "
+            "batch. Use a larger batch instead, or divide all terms by one count."
+        )
 
 
 def has_batch_denominator(trial: Trial) -> bool:
@@ -394,25 +428,20 @@ def walk_graph(loss: Tensor) -> Iterator[Node]:
             yield node
 
 
-def _warn_of_foreign_tensors(model: TorchModel, loss: Tensor) -> bool:
-    """Warn if the loss depends on learnable tensors that are not trained; return whether so."""
+def _check_all_parameters_are_trained(model: TorchModel, loss: Tensor) -> None:
+    """Raise ConfigError if the loss depends on a learnable parameter that no worker would train."""
     import torch
 
     trained = {id(parameter) for parameter in model.parameters()}
-    foreign = []
-    for node in walk_graph(loss):
-        leaf = getattr(node, "variable", None)
-        if isinstance(leaf, torch.nn.Parameter) and id(leaf) not in trained:
-            foreign.append(_describe_tensor(leaf))
+    leaves = (getattr(node, "variable", None) for node in walk_graph(loss))
+    foreign = [p for p in leaves if isinstance(p, torch.nn.Parameter) and id(p) not in trained]
     if foreign:
-        log.warning(
-            "TorchTask: the loss depends on %d parameters (%s, ...) that belong neither to the "
-            "model nor to the loss module, and they are not trained. To train them, make the loss "
-            "an nn.Module that holds them; otherwise set requires_grad=False.",
-            len(foreign),
-            foreign[0],
+        raise ConfigError(
+            f"TorchTask: the loss depends on {len(foreign)} parameter(s), such as "
+            f"{_describe_tensor(foreign[0])}, that belong neither to the model nor to the loss "
+            "module, so they would not be trained. To train them, make the loss an nn.Module that "
+            "holds them. Otherwise call requires_grad_(False) on them."
         )
-    return bool(foreign)
 
 
 def _check_mean_reduction(loss: Hits, outputs: Tensor, targets: Tensor, value: float) -> None:
@@ -452,7 +481,7 @@ def _check_mean_reduction(loss: Hits, outputs: Tensor, targets: Tensor, value: f
 def find_optional_parameters(trial: Trial, samples: int) -> set[str]:
     """Return the parameters that get no gradient from some random batch of the ``samples``."""
     model = trial.model
-    shape = (OPTIONAL_BATCHES, len(trial.job_rows[0]))
+    shape = (RANDOM_BATCHES, len(trial.job_rows[0]))
     optional: set[str] = set()
     with trial.seeding():
         for rows in rng(0, "trial").integers(samples, size=shape):

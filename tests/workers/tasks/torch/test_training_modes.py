@@ -103,10 +103,31 @@ def list_warnings(caplog, model, loss=F.cross_entropy, **options):
     return caplog.messages
 
 
-def test_accumulation_warns_of_terms_with_different_denominators(caplog):
+def test_accumulation_refuses_terms_whose_different_denominators_vary():
     loss = lambda z, y: F.cross_entropy(z, y) + F.cross_entropy(z, y, WEIGHTS)  # noqa: E731
-    (warning,) = list_warnings(caplog, mlp(), loss, accumulate=2)
-    assert "several cross-entropies" in warning
+    with pytest.raises(offbeat.ConfigError, match="several cross-entropies"):
+        offbeat.TorchTask(mlp(), loss, vectors(), accumulate=2)
+
+
+def test_terms_with_different_but_fixed_denominators_accumulate_exactly():
+    def loss(z, y):
+        return F.cross_entropy(z, y) + F.cross_entropy(torch.cat([z, -z]), torch.cat([y, y]))
+
+    def train(**sizes):
+        torch.manual_seed(0)
+        task = offbeat.TorchTask(mlp(), loss, vectors(), **sizes)
+        return offbeat.run(task, "fedavg", 2, optimizer="SGD(lr=0.1)", stop={"steps": 1}).x
+
+    np.testing.assert_allclose(train(batch=2, accumulate=3), train(batch=6), atol=1e-9)
+
+
+def test_a_parameter_outside_the_model_and_the_loss_is_refused_unless_it_is_frozen(caplog):
+    temperature = nn.Parameter(torch.ones(()))
+    loss = lambda z, y: F.cross_entropy(z / temperature, y)  # noqa: E731
+    with pytest.raises(offbeat.ConfigError, match="would not be trained"):
+        offbeat.TorchTask(mlp(), loss, vectors())
+    temperature.requires_grad_(False)
+    assert list_warnings(caplog, mlp(), loss) == []
 
 
 @pytest.mark.parametrize("layer", [nn.BatchNorm1d(8), nn.Dropout(0.1)])
@@ -121,13 +142,15 @@ def test_a_trainable_part_in_eval_mode_is_reported(layer, caplog):
     assert list_warnings(caplog, backbone.requires_grad_(True)) == []  # it is put in training mode
 
 
-def test_sync_batchnorm_is_reported_and_stays_local_in_a_process_group(caplog, monkeypatch):
+def test_sync_batchnorm_needs_a_single_worker_and_stays_local_in_a_process_group(
+    caplog, monkeypatch
+):
     plain, _, data = build("batch norm")
     model = nn.SyncBatchNorm.convert_sync_batchnorm(build("batch norm")[0])
     assert list_warnings(caplog, model, workers=1) == []
-    (warning,) = list_warnings(caplog, model)
-    assert "SyncBatchNorm acts as a plain BatchNorm" in warning
-    tasks = [offbeat.TorchTask(one, F.cross_entropy, data) for one in (model, plain)]
+    with pytest.raises(offbeat.ConfigError, match='"1" is a SyncBatchNorm'):
+        offbeat.TorchTask(model, F.cross_entropy, data)
+    tasks = [offbeat.TorchTask(one, F.cross_entropy, data, workers=1) for one in (model, plain)]
     monkeypatch.setattr(torch.distributed, "is_initialized", lambda: True)
     found, expected = (task.gradient(task.initial(0)[None], *JOB)[1] for task in tasks)
     np.testing.assert_array_equal(found, expected)
