@@ -34,6 +34,7 @@ class ScriptBatches:
     Attributes:
         loaders: Knows where the batches come from.
         count: The number of batches in the current step.
+        on_comparison: Is called before the ranks compare their losses.
     """
 
     def __init__(
@@ -53,6 +54,7 @@ class ScriptBatches:
         self._calls = ScriptCalls(resizer is not None, lost_samples is not None, self._note_wait)
         self._calls.on_call = on_call
         read_calls(self._calls.reading)
+        self.on_comparison: Callable[[], None] = lambda: None
         self.count = 0
         self._steps = 0
         self._pacer: BatchPacer | None = None
@@ -179,6 +181,7 @@ class ScriptBatches:
         if self._pacer is not None:
             self._pacer.wait_for_turn()
         began_s = clock.read_s()
+        self.on_comparison()
         gradients = stack.enter_context(weighting)
         self._note_wait(clock.read_s() - began_s)
         return gradients

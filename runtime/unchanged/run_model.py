@@ -74,29 +74,33 @@ class RunModel:
         self._hidden: list[Swap] = []  # the same, from ``hide`` until the next batch
         self._seen = self._detector.read_samples()  # in the last look
         self._is_in_step = self.has_loaded = self.has_loaded_state = False
-        self._before_load: Tensor | None = None  # its weights, if the script has loaded in a step
+        self._before_load: Tensor | None = None  # its weights, if a step may still need them
         self.is_shared = True
 
     # -- Steps -------------------------------------------------------------------------------------
 
     def note_load(self, is_of_optimizer: bool) -> None:
         """Note that the script is about to load a state dict."""
-        if self._is_in_step and not is_of_optimizer and self._before_load is None:
+        may_step = self._is_in_step or self._turns.may_miss_steps
+        if may_step and not is_of_optimizer and self._before_load is None:
             self._before_load = self._read_parameters()
         self.has_loaded = True
         self.has_loaded_state |= is_of_optimizer
 
     @contextmanager
     def postponing_load(self) -> Iterator[None]:
-        """Within the block, let a step that the script has left open end on its own weights."""
-        own, self._before_load = self._before_load, None
+        """Within the block, let a step from before the script's load end on its own weights."""
+        own, loads = self._before_load, (self.has_loaded, self.has_loaded_state)
         if own is None or not self._parameters.have_their_shapes():
             yield
-            return
-        loaded = self._read_parameters()
-        self._parameters.write(own)
-        yield
-        self._parameters.write(loaded)
+        else:
+            self.hide()
+            loaded = self._read_parameters()
+            self._parameters.write(own)
+            yield
+            self._before_load = self._read_parameters()
+            self._parameters.write(loaded)
+        self.has_loaded, self.has_loaded_state = loads
 
     def find_edit(self) -> Edit:
         """Hide the run's model, and return what the script has done to this rank's own."""
@@ -136,7 +140,7 @@ class RunModel:
             if not self._is_in_step:
                 self._detector.begin_step()
             self._is_in_step, self.has_loaded, self.has_loaded_state = True, False, False
-            self._hidden = []
+            self._hidden, self._before_load = [], None
 
     def end_step(self, is_shared: bool) -> None:
         """Note the weights that a step or a meeting has left."""

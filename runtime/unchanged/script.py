@@ -75,6 +75,7 @@ class UnchangedScript:
                 lost_samples = LostSamples(read_lost, growth or MAX_GROWTH, launch.max_batch)
             supervision.lost_samples = lost_samples
         self._batches = ScriptBatches(resizer, lost_samples, self._enter_call)
+        self._batches.on_comparison = self._count_own_call
         self._first_step: int | None = None
         self.is_abandoned = False
         self.loaders = self._batches.loaders
@@ -519,6 +520,10 @@ class UnchangedScript:
         if (stepped := self._stepped) is not None and not self._is_busy:
             with self._being_busy(), unobserved():
                 stepped.enter_call(has_all_ranks)
+
+    def _count_own_call(self) -> None:
+        if (stepped := self._stepped) is not None:
+            stepped.count_call()
 
     def prepare_wrapping(self, module: torch.nn.Module) -> None:
         """Before DDP sends rank 0's weights of a ``module``, make them the run's."""

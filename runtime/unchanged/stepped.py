@@ -131,16 +131,15 @@ class SteppedTraining(ReplicaTraining):
         turns = self._turns
         edit, is_dropped = turns.decide(self.run_model.find_edit(), self._skips.take_dropped())
         kept = self._keep_state() if edit else None
-        with self.run_model.postponing_load():
-            if is_dropped and self._board.own.is_stepping:  # another optimiser has begun the step
-                self._take_missed_step()
-            elif is_dropped:
-                turns.settle_dropped_gradient()
-            if not (edit and turns.agree(Stage.REPLACED_WEIGHTS, edit == Edit.REPLACED)):
-                # A clamp may stand out on one rank alone, but a load must not.
-                if edit == Edit.REPLACED and self.run_model.has_loaded:
-                    self._replica.parameters.accepts_edits = False
-                return False
+        if is_dropped and self._board.own.is_stepping:  # another optimiser has begun the step
+            self._take_missed_step()
+        elif is_dropped:
+            turns.settle_dropped_gradient()
+        if not (edit and turns.agree(Stage.REPLACED_WEIGHTS, edit == Edit.REPLACED)):
+            # A clamp may stand out on one rank alone, but a load must not.
+            if edit == Edit.REPLACED and self.run_model.has_loaded:
+                self._replica.parameters.accepts_edits = False
+            return False
         gather_from_all(None)  # no rank moves on before all have seen the others here
         self._kept = kept
         return True
@@ -152,8 +151,15 @@ class SteppedTraining(ReplicaTraining):
             weights = torch.empty(parameters.dim, dtype=parameters.dtype, device="cpu")
             parameters.read_parameters(weights)
             self.run_model.hide()
+        return KeptState(weights, self._copy_loaded_states())
+
+    def _copy_loaded_states(self) -> list[dict[str, Any]]:
         loaded = self.optimizers if self.run_model.has_loaded_state else ()
-        return KeptState(weights, [deepcopy(optimizer.state_dict()) for optimizer in loaded])
+        return [deepcopy(optimizer.state_dict()) for optimizer in loaded]
+
+    def _load_states(self, states: Sequence[dict[str, Any]]) -> None:
+        for optimizer, state in zip(self.optimizers, states, strict=False):
+            optimizer.load_state_dict(state)
 
     def wait_for_turn(self, steps_left: float) -> None:
         """Before a step, wait while this rank is too far ahead. The epoch has ``steps_left``."""
@@ -176,6 +182,10 @@ class SteppedTraining(ReplicaTraining):
         """Note a backward pass that DDP would have averaged."""
         self._skips.end_backward(self.list_unstepped())
         self._turns.end_batch()
+
+    def count_call(self) -> None:
+        """Note a collective call that offbeat itself makes on all ranks, within a batch."""
+        self._turns.count_call()
 
     def enter_call(self, has_all_ranks: bool) -> None:
         """Before the script's own collective call, take the steps in which others may wait."""
@@ -223,7 +233,10 @@ class SteppedTraining(ReplicaTraining):
     def _take_missed_step(self) -> None:
         self._skips.note_missed_step()
         self._is_missed = True
-        self.take_missed_step()
+        with self.run_model.postponing_load():
+            states = self._copy_loaded_states()
+            self.take_missed_step()
+            self._load_states(states)
         self._is_missed = False
 
     def note_data(self, is_shared: bool) -> None:
@@ -288,8 +301,7 @@ class SteppedTraining(ReplicaTraining):
                 self._equalize()
             if kept is not None and kept.weights is not None:
                 replica.parameters.write(kept.weights)
-            for optimizer, state in zip(self.optimizers, kept.states if kept else (), strict=False):
-                optimizer.load_state_dict(state)
+            self._load_states(kept.states if kept else ())
         self.run_model.close()
 
 

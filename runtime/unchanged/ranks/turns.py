@@ -58,6 +58,11 @@ class Turns:
         """Whether other replicas may have stepped on a batch on which this one has not."""
         return self._unstepped > 0
 
+    @property
+    def may_miss_steps(self) -> bool:
+        """Whether this replica may have to take a step that only others have taken."""
+        return self._may_be_behind or self._has_gap
+
     def decide(self, *values: float) -> list[float]:
         """Return the largest of each value among this replica's processes."""
         self.decisions += 1
@@ -171,12 +176,16 @@ class Turns:
             self._catch_up(is_one_enough=True)
             self._may_be_behind, self._unstepped = self._unstepped > 0, 0
 
-    def enter_call(self) -> None:
-        """Before a collective call of all ranks, take the steps in which others may be waiting."""
+    def count_call(self) -> None:
+        """Show the others a collective call of all ranks, so that none waits for a decision."""
         batches, calls, _ = self.place
         self._move_to(Place(batches, calls + 1))
         self.on_pass()
-        if self._may_be_behind or self._has_gap:
+
+    def enter_call(self) -> None:
+        """Before a collective call of all ranks, take the steps in which others may be waiting."""
+        self.count_call()
+        if self.may_miss_steps:
             self._catch_up()
             self._has_gap = False
             self._may_be_behind = not self._is_in_batch and self._unstepped > 0
