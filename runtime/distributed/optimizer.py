@@ -312,6 +312,7 @@ class DistributedOptimizer(Optimizer):
         Args:
             step: The steps that the run has completed.
             loader: The loader that ``batches`` will get, to continue where that run has stopped.
+                Without it, ``batches`` moves a shared sampler on by ``step * accumulate``.
             batches: Those that each rank has taken from ``loader``, in all epochs together.
 
         Raises:

@@ -61,6 +61,18 @@ def seed_by_torchs_rank(method):
     optimizer.close()
 
 
+def read_unsplit_data(kind):
+    """As with a data library that splits by torch's rank, which the script never mentions."""
+    model, optimizer = wrap("allreduce")
+    samples = [0] * SAMPLES if kind == "constant" else range(SAMPLES)
+    loader = DataLoader(samples, BATCH)
+    for _ in range(10):
+        for indices in optimizer.batches(loader):
+            take_step(model, optimizer, indices)
+    optimizer.close()
+    return optimizer.run_step
+
+
 def load_after_wrapping(method):
     (model, optimizer), loader = wrap(method), make_loader()
     for part, state in zip((model, optimizer), torch.load("ddp.pt"), strict=True):

@@ -5,6 +5,7 @@ import signal
 from pathlib import Path
 
 import torch
+from safetensors.torch import save_file
 from scheduled_scripts import report
 from torch import nn, optim
 
@@ -65,4 +66,9 @@ def train(name, method="allreduce", steps=40, budget=3, by_signal=False, flag=Fa
 def train_two_stages(name):
     torch.manual_seed(0)
     model = nn.Linear(3, 1)
-    report(name, step=[train_stage(model, "allreduce", 40, 3, False) for _ in range(2)])
+    steps = []
+    for stage in range(2):
+        steps.append(train_stage(model, "allreduce", 40, 3, False))
+        torch.save({"model": model.state_dict(), "step": steps[-1]}, f"{name}-{stage}.pt")
+        save_file(model.state_dict(), f"{name}-{stage}.safetensors")
+    report(name, step=steps)

@@ -69,8 +69,8 @@ class StepDealer(Protocol):
         With ``keeps_saved``, the exact position from a checkpoint takes precedence.
         """
 
-    def note_first_batch(self, feed: Feed, batch: object) -> None:
-        """See the first batch that this rank has fetched."""
+    def note_early_batch(self, feed: Feed, batch: object) -> None:
+        """See one of the first two batches that this rank has fetched."""
 
     def check_step(self, warns: bool) -> None:
         """Raise ConfigError if the optimiser must not step here.

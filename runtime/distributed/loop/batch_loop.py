@@ -191,6 +191,7 @@ class BatchLoop:
         if clock.read_s() >= journal.deadline_s:
             self.position.wants_stop = self.position.is_stop_final = True
         self._step_size.batches = size
+        self.position.skip_used_batches(loader, size)
         deal = self.dealer.deal_step(StepRequest(loader, size, is_divided, is_equal))
         self.position.counts_calls = self.position.is_in_step = True
         # An unchanged script leaves a step only if it has not stepped, and takes it later.
@@ -220,8 +221,8 @@ class BatchLoop:
         batch = feed.fetch(slot)
         self._stepper.count_samples(feed.last_samples)
         self._stepper.note_data(is_shared=not isinstance(feed, LoaderFeed))
-        if batch and not self._status.batches:
-            self.dealer.note_first_batch(feed, batch[0])
+        if batch and self._status.batches < 2:
+            self.dealer.note_early_batch(feed, batch[0])
         self._status.batches += len(batch)
         if not self._has_announced:
             self._step_size.batch_size = feed.batch_size

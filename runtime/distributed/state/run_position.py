@@ -234,6 +234,14 @@ class RunPosition:
         self.step = step
         self.is_step_given = True
 
+    def skip_used_batches(self, loader: Iterable[Any], accumulate: int) -> None:
+        """After ``resume_at`` without a loader, move a shared sampler past the earlier steps.
+
+        Any other loader is the script's own, which may have skipped those batches already.
+        """
+        if self._lacks_data_position and isinstance(feed := self.make_feed(loader), SamplerFeed):
+            self.resume_at(self.step, feed, self.step * accumulate)
+
     def release_sampler_feeds(self) -> None:
         """Drop the feeds whose data all ranks share, and keep their positions."""
         for feed in self.list_sampler_feeds():

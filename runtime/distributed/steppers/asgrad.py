@@ -302,7 +302,7 @@ class AsGradStepper(LateGradientStepper[ServerDetail]):
         if self._model is not None:
             (seconds,) = self._processes.find_maxima(clock.read_s() - self._job_began_s)
             report = report._replace(seconds=seconds, trace=self._server.trace)
-            self._warn_of_unassigned_batch(job)
+            self._refuse_unassigned_batch(job)
         empty = JobPayload(values=None, report=report, speed=speed)
         source = UpdateSource(values, model, replacement=empty)
         payload = empty._replace(values=data, info=info)
@@ -329,13 +329,14 @@ class AsGradStepper(LateGradientStepper[ServerDetail]):
         present = (replica for replica in self._workers if not self.rounds.is_absent(replica))
         return all(self._run_steps[replica] >= run_step for replica in present)
 
-    def _warn_of_unassigned_batch(self, job: int) -> None:
-        if self._loop_thread is None and (job == NO_JOB or self._server.get_start(job)):
-            self._connection.warn_once(
-                "%s: outside optimizer.batches(), every rank computes a gradient at the current "
-                "model, whatever the method has assigned. One without a job is left out. Iterate "
-                "over optimizer.batches(loader).",
-                self._setup.name,
+    def _refuse_unassigned_batch(self, job: int) -> None:
+        """Fail if a plain loop has computed another gradient than the method has asked for."""
+        is_plain_loop = self._loop_thread is None and not self._setup.draws_own_batches
+        if is_plain_loop and (job == NO_JOB or self._server.get_start(job)):
+            self._connection.board.fail_on_all_ranks(
+                f"{self._setup.name}: this method chooses which rank computes a gradient, and at "
+                "which weights, but in this loop every rank takes every step. Iterate over "
+                "optimizer.batches(loader). In a trainer, leave out lock_step=True."
             )
 
     def _warn_of_plain_loop(self) -> None:

@@ -130,7 +130,7 @@ class TicketDealer:
                 )
         position.should_stop = position.step + 1 >= self._stop_step
 
-    def note_first_batch(self, feed: Feed, batch: object) -> None:
+    def note_early_batch(self, feed: Feed, batch: object) -> None:
         """Do nothing, since torch's rank is the run's."""
 
     def check_step(self, warns: bool) -> None:

@@ -102,9 +102,12 @@ def test_a_restart_does_not_undo_a_stop_of_the_same_launch(launch):
 
 
 @pytest.mark.wide
-def test_the_last_stage_trains_on(launch):
+def test_the_last_stage_trains_on_and_the_first_keeps_its_files(launch):
     first = launch({}, script="train_two_stages")
+    saved = {path: path.read_bytes() for path in Path().glob("a-[01].*")}
     second = launch({}, script="train_two_stages", continues=True)
+    kept = sorted(path.name for path, data in saved.items() if path.read_bytes() == data)
+    assert (len(saved), kept) == (4, ["a-0.pt", "a-0.safetensors"])
     assert "passes through this stage without batches" in read_log("a")
     assert second[1] > first[1]
 

@@ -387,6 +387,20 @@ def test_what_a_script_cannot_serve_is_refused_before_training(pool):
     pool.run(try_refused_rules)
 
 
+def train_in_plain_loop(rank):
+    model, optimizer = rule_script.wrap("ringleader")
+    for _ in range(8):
+        optimizer.zero_grad()
+        compute_loss(model, make_batch(rank, 0)).backward()
+        optimizer.step()
+    optimizer.close()
+
+
+def test_a_loop_that_cannot_follow_the_methods_jobs_is_refused(pool):
+    with pytest.raises(AssertionError, match=r"Iterate over optimizer.batches\(loader\)"):
+        pool.run(train_in_plain_loop)
+
+
 STOPPED = {"ByProcess": "ByProcess is not deterministic", "LateTimer": "uses server.after"}
 
 

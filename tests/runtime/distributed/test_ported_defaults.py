@@ -96,6 +96,15 @@ def test_machines_that_seed_by_torchs_rank_are_refused(tmp_path):
     assert not results
 
 
+@WIDE
+@pytest.mark.parametrize("is_constant", [False, True])
+def test_machines_with_the_same_loader_are_refused_unless_it_is_constant(is_constant, tmp_path):
+    arguments = "read_unsplit_data", "constant" if is_constant else "varied"
+    output, results = launch(tmp_path, "2 10ms", *arguments, code=0 if is_constant else 2)
+    assert ("have read the same first batches" in output) != is_constant
+    assert len(results) == 2 * is_constant
+
+
 @pytest.mark.parametrize(
     "outage", ["from_s=1.05", pytest.param("from_s=1.05, to_s=1.55", marks=WIDE)]
 )

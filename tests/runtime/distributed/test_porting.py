@@ -168,7 +168,7 @@ def test_a_trained_state_without_a_step_has_no_run_step(pool, how):
 
 def misuse_resume_at(rank):
     model, data = make_model(), make_data()
-    loader = DataLoader(data, batch_sampler=offbeat.SharedBatchSampler(data, BATCH))
+    loader = DataLoader(data, BATCH, sampler=DistributedSampler(data))
     plain = torch.optim.SGD(model.parameters())
     with offbeat.DistributedOptimizer(model, plain, "allreduce") as optimizer:
         with pytest.raises(offbeat.ConfigError, match="loader and batches belong together"):
@@ -190,6 +190,23 @@ def test_resume_at_refuses_what_cannot_be_meant(pool):
     for step, (warning,) in pool.run(misuse_resume_at):
         assert step == 4
         assert "resumes at step 3, but the loader starts from its beginning" in warning
+
+
+def draw_samples_from(rank, first_step):
+    model = make_model()
+    loader = DataLoader(range(400), batch_sampler=offbeat.SharedBatchSampler(range(400), 4))
+    plain = torch.optim.SGD(model.parameters())
+    with offbeat.DistributedOptimizer(model, plain, "allreduce") as optimizer:
+        optimizer.resume_at(first_step)
+        with collect_warnings() as warnings:
+            steps = [list(optimizer.batches(loader, accumulate=2)) for _ in range(first_step, 5)]
+    assert warnings == []
+    return [torch.cat(batches).tolist() for (batches,) in steps]
+
+
+def test_a_shared_sampler_continues_at_the_step_that_resume_at_is_given(pool):
+    whole, resumed = (pool.run(draw_samples_from, step) for step in (0, 3))
+    assert resumed == [steps[3:] for steps in whole]
 
 
 # -- The first step --------------------------------------------------------------------------------

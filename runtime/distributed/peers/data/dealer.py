@@ -22,7 +22,7 @@ from offbeat.runtime.distributed.data.feeds import Feed, LoaderFeed, SamplerFeed
 from offbeat.runtime.distributed.data.sampler import Ranges, SharedBatchSampler, merge_ranges
 from offbeat.runtime.distributed.loop.backend import Deal, Shares, StepRequest
 from offbeat.runtime.distributed.peers.data.epoch_lengths import EpochLengths
-from offbeat.runtime.distributed.peers.data.same_batches import digest_batch, report_same_batches
+from offbeat.runtime.distributed.peers.data.same_batches import SAME_BATCHES, digest_batch
 from offbeat.runtime.distributed.peers.disk.loader_positions import keeping_place
 from offbeat.runtime.distributed.peers.script.meetings import PeerMeetings
 from offbeat.runtime.distributed.peers.script.session import PeerSession, Phase
@@ -142,7 +142,8 @@ class LedgerDealer:
         self.position = context.position
         self._session = session
         self._state = session.state
-        self._has_had_batch = self._has_same_batches = False
+        self._has_had_batch = False
+        self._digests: list[bytes] = []  # of the first batches of its own loader
         self.position.release_sampler_feeds()  # those of an earlier stage
 
     @property
@@ -190,28 +191,27 @@ class LedgerDealer:
                 requests.durations_s.append(clock.read_s() - transport.waited_s - began_s)
         session.script.end_step(has_stepped, is_interrupted=False)
 
-    def note_first_batch(self, feed: Feed, batch: object) -> None:
+    def note_early_batch(self, feed: Feed, batch: object) -> None:
         session = self._session
         if (
             isinstance(feed, LoaderFeed)
             and session.island.is_leader
             and not self._setup.draws_own_batches
         ):
-            digest = digest_batch(batch)
-            with session.requesting() as requests:
-                requests.first_batch = digest
+            self._digests.append(digest_batch(batch))
+            if len(set(self._digests)) > 1:
+                with session.requesting() as requests:
+                    requests.first_batches = b"".join(self._digests)
 
     def _check_first_batches(self) -> None:
-        """Report another machine whose last note has the digest of this one's first batch."""
+        """Raise ConfigError if another machine's last note has this one's first batches."""
         session = self._session
-        if self._has_same_batches or not session.island.is_leader:
+        if not session.island.is_leader:
             return
-        own, launch = session.member.requests.first_batch, session.launch
+        own, launch = session.member.requests.first_batches, session.launch
         for node, note in session.member.notes.items():
-            if own and note.first_batch == own and node != launch.index:
-                self._has_same_batches = True
-                report_same_batches(launch.name, launch.names[node])
-                return
+            if own and note.first_batches == own and node != launch.index:
+                raise ConfigError(SAME_BATCHES.format(launch.name, launch.names[node]))
 
     def _has_missed_step(self) -> bool:
         """Return whether the model that the machine has copied is beyond the script's step."""

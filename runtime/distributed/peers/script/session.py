@@ -51,6 +51,7 @@ from offbeat.runtime.distributed.peers.script.duties import (
 )
 from offbeat.runtime.distributed.peers.script.joining import Start, connect_machine, join_lines
 from offbeat.runtime.distributed.peers.script.machine_state import MachineState
+from offbeat.runtime.distributed.peers.script.skipped_saves import skip_saves_of
 from offbeat.runtime.distributed.peers.thread.applied_rounds import AppliedRound, dump_round
 from offbeat.runtime.distributed.peers.thread.exchange import PeerExchange
 from offbeat.runtime.distributed.peers.thread.ledger import NEVER
@@ -127,6 +128,7 @@ class PeerSession:
         self.method = method
         self._connection = connection
         self._position = context.position
+        self._module = setup.parameters.module
         self.island = island = MachineProcesses(setup.parameters, connection.island_transport)
         self.state = MachineState(launch, context, island, method)
         self.script = self.state.script
@@ -511,10 +513,11 @@ class PeerSession:
         history.lacks_model = True
         self._disconnect("the others are in a later stage")
         self.phase = Phase.SKIPPED
+        skip_saves_of(self._module)
         log.warning(
             "the other machines are in a later stage, so this one passes through this stage "
             "without batches. Its model is not the run's until the next DistributedOptimizer has "
-            "joined them, so do not save it."
+            "joined them."
         )
 
     def _disconnect(self, why: str, has_crashed: bool = False) -> None:

@@ -85,7 +85,7 @@ class MemberNote(msgspec.Struct, array_like=True):
     update: RoundNote = msgspec.field(default_factory=RoundNote)
     last_save: LastSave | None = None  # of the state on its disk
     # Of its script:
-    first_batch: bytes = b""  # a digest of the first that it has read from its own loader
+    first_batches: bytes = b""  # a digest of the first two that it has read from its own loader
     was_not_main: bool = False  # whether it has read ``is_main`` as False before joining
 
 

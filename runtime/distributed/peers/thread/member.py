@@ -104,7 +104,7 @@ class ScriptRequests:
         waiting_s: Since when it has been waiting for the rounds; inf if it is not.
         snapshot: Its request for a peer's state, while it waits for that state.
         is_loading: Whether it is loading a peer's state.
-        first_batch: A digest of the first batch from its own loader, or empty.
+        first_batches: A digest of the first two batches from its own loader, if they differ.
         was_not_main: Whether it has read ``is_main`` as False before it joined.
         lacks_job: Whether it is waiting for a server method to assign it a job.
     """
@@ -123,7 +123,7 @@ class ScriptRequests:
     waiting_s: float = math.inf
     snapshot: SnapshotRequest | None = None
     is_loading: bool = False
-    first_batch: bytes = b""
+    first_batches: bytes = b""
     was_not_main: bool = False
     lacks_job: bool = False
     is_closed: bool = False
@@ -361,7 +361,7 @@ class RunMember:
             self.model_round is not None,
             requests.step,
             requests.is_stop_final,
-            first_batch=requests.first_batch,
+            first_batches=requests.first_batches,
             was_not_main=requests.was_not_main,
             batches=shares * self._launch.processes[self._me],
             update=update,
