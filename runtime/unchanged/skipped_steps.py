@@ -1,14 +1,16 @@
 """Notices a gradient that a script drops, and ends a run in which a rank does not train."""
 
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import ClassVar
 
+import torch
 import torch.distributed as dist
 from torch import Tensor
 from torch.optim import Optimizer
 
 from offbeat.core.errors import ConfigError
+from offbeat.core.parameter_vector import get_dense
 from offbeat.runtime.distributed.torch_internals import get_version
 from offbeat.runtime.unchanged.followed import Followed
 
@@ -37,13 +39,14 @@ class SkippedSteps:
     def __init__(self, name: str) -> None:
         self._name = name
         self._witness: tuple[Tensor, int, int] | None = None  # a parameter, and its gradient's
+        self._parameters: list[Tensor] = []  # that are yet to step
         self._has_overflowed = False
         self._were_dropped: deque[bool] = deque(maxlen=WINDOW)
         self._idle_batches = self._missed_steps = 0  # since the script's last step
 
     def end_backward(self, optimizers: Sequence[Optimizer]) -> None:
         """Note a gradient that DDP would have averaged, for ``optimizers`` that are yet to step."""
-        parameters = [
+        self._parameters = parameters = [
             p for one in optimizers for group in one.param_groups for p in group["params"]
         ]
         self._idle_batches += 1
@@ -69,7 +72,7 @@ class SkippedSteps:
     def take_dropped(self, may_be_edited: bool = False) -> bool:
         """Return once that the script has cleared its last gradient, in place of a step.
 
-        With ``may_be_edited``, a step can still follow a change in place.
+        With ``may_be_edited``, a step can still follow a change that has left some of it.
 
         Raises:
             ConfigError: It does that in most steps, and after a look at that gradient.
@@ -77,9 +80,9 @@ class SkippedSteps:
         if self._witness is None:
             return False
         p, identity, version = self._witness
-        is_kept = p.grad is not None and (
-            may_be_edited or (id(p.grad), get_version(p.grad)) == (identity, version)
-        )
+        is_kept = p.grad is not None and (id(p.grad), get_version(p.grad)) == (identity, version)
+        if may_be_edited and not is_kept:
+            is_kept = self._holds_for_any(torch.any)
         if is_kept and not self._has_overflowed:
             return False
         if self._release() and not self._has_overflowed:
@@ -91,6 +94,17 @@ class SkippedSteps:
             self._were_dropped.append(True)
         self._witness, self._has_overflowed = None, False
         return True
+
+    def has_non_finite_gradient(self) -> bool:
+        """Return whether the script has a gradient on which it cannot step."""
+        return self._witness is not None and self._holds_for_any(lambda g: ~g.isfinite().all())
+
+    def _holds_for_any(self, test: Callable[[Tensor], Tensor]) -> bool:
+        """Return whether a gradient passes the ``test``. This waits for the device."""
+        was_read = OwnGradient.was_read
+        found = any(bool(test(get_dense(p.grad))) for p in self._parameters if p.grad is not None)
+        OwnGradient.was_read = was_read
+        return found
 
     def note_step(self) -> None:
         """Note that the script steps."""

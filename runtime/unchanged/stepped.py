@@ -191,8 +191,10 @@ class SteppedTraining(ReplicaTraining):
         """Before the script's own collective call, take the steps in which others may wait."""
         if has_all_ranks:
             self._turns.enter_call()
-        elif not self._replica.connection.ranks.is_in_island and self._skips.take_dropped(True):
-            self._turns.settle_dropped_gradient()
+        elif not self._replica.connection.ranks.is_in_island:
+            if self._skips.take_dropped(may_be_edited=True):
+                self._turns.settle_dropped_gradient()
+            self._turns.enter_partial_call(self._skips.has_non_finite_gradient())
 
     # -- Steps -------------------------------------------------------------------------------------
 

@@ -101,6 +101,19 @@ def _wrap_collectives() -> None:
     for name in list(vars(dist.ProcessGroup)):
         if not name.startswith("__") and name.replace("_", "").startswith(COLLECTIVES):
             setattr(dist.ProcessGroup, name, _wrap(getattr(dist.ProcessGroup, name)))
+    for name in "send", "recv", "recv_anysource":
+        setattr(dist.ProcessGroup, name, _wrap_message(getattr(dist.ProcessGroup, name)))
+
+
+def _wrap_message(method: Callable[..., Any]) -> Callable[..., Any]:
+    """Show only the reader a call between two ranks, without a handle that it could wait for."""
+
+    @wraps(method)
+    def call(group: dist.ProcessGroup, *arguments: object, **options: object) -> Any:
+        with reporting_call(CollectiveCall(method.__name__.partition("_")[0], group, [])):
+            return method(group, *arguments, **options)
+
+    return call
 
 
 def _wrap(method: Callable[..., Any]) -> Callable[..., Any]:

@@ -26,11 +26,12 @@ class Stage(IntEnum):
     """What a rank has come to since its last backward pass or collective call."""
 
     NOTHING = 0
-    LAST_STEP = 1  # of an epoch
-    LOOP_END = 2
-    DROPPED_GRADIENT = 3
-    REPLACED_WEIGHTS = 4
-    LOCAL_LOOP_END = 5  # after a batch within no_sync(), which may follow all of the above
+    PARTIAL_CALL = 1  # that not all ranks need to make, such as a send
+    LAST_STEP = 2  # of an epoch
+    LOOP_END = 3
+    DROPPED_GRADIENT = 4
+    REPLACED_WEIGHTS = 5
+    LOCAL_LOOP_END = 6  # after a batch within no_sync(), which may follow all of the above
 
 
 class Place(NamedTuple):

@@ -190,6 +190,12 @@ class Turns:
             self._has_gap = False
             self._may_be_behind = not self._is_in_batch and self._unstepped > 0
 
+    def enter_partial_call(self, cannot_step: bool) -> None:
+        """Before a call of some ranks, take the others' step if this one's gradient is unusable."""
+        self._move_to(self.place._replace(stage=Stage.PARTIAL_CALL))
+        if cannot_step and self._unstepped:
+            self._catch_up(is_one_enough=True)
+
     # -- Decisions of all replicas -----------------------------------------------------------------
 
     def agree(self, stage: Stage, is_needed: bool = True) -> bool:
