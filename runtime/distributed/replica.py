@@ -144,7 +144,9 @@ class Replica:
     ) -> Any:
         """Step the ``optimizer`` of a wrapper, and communicate if it is the model's last."""
         self.check_may_train("step()")
-        self.parameters.check_shared()
+        # A rank may take the others' step late, when its script has already changed the model.
+        if getattr(wrapper, "found_inf", None) is not True:
+            self.parameters.check_shared()
         self.parameters.adapters.note_step()
         self.loop.before_step()
         optimizers, stepper = self.optimizers, self.stepper.current

@@ -45,7 +45,7 @@ def test_rare_combinations(seed):
 
 
 @pytest.mark.wide
-@pytest.mark.parametrize("seed", [30023, 30086, 33040, 33304, 50037, 50268, 51007, 51031])
+@pytest.mark.parametrize("seed", [30023, 30086, 33040, 33304, 50037, 50268, 51007, 51031, 51254])
 def test_rare_combinations_of_the_core_methods(seed):
     assert not check_seeds(seed, 1, generated_core_runs).get("faults")
 
