@@ -85,7 +85,7 @@ def _describe_length_limits(race: Race) -> list[str]:
 
 def _describe_failures(race: Race) -> list[str]:
     caveats = []
-    for entrant in race.rivals:
+    for entrant in (one for one in race.rivals if one.dropped_s is None):
         length = f" with {LENGTH}={entrant.axes[LENGTH]}" if LENGTH in entrant.axes else ""
         for seed, error in list(entrant.errors.items())[:1]:
             caveats.append(f"{name_entrant(entrant)} has failed on seed {seed}{length}: {error}")

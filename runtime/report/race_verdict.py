@@ -309,7 +309,8 @@ class RaceVerdict:
         )
         finite = [one for one in race.rivals if math.isfinite(one.average(race.metric))]
         if not finite:
-            return f"{text} All other methods have failed or diverged."
+            slow = ", or were too slow" if any(one.dropped_s for one in race.rivals) else ""
+            return f"{text} All other methods have failed or diverged{slow}."
         # One seed cannot be compared with the range of all.
         as_good = [one for one in finite if one.seeds == race.seeds and race.ends_well(one)]
         rival = max(as_good or finite, key=race.find_gain)
@@ -413,7 +414,7 @@ class RaceVerdict:
         if entrant is race.ddp:
             return "baseline"
         if entrant.errors:
-            return "failed"
+            return "failed" if entrant.dropped_s is None else "dropped"
         if math.isnan(entrant.average(race.metric)):
             return "diverged"
         if entrant.seeds != race.seeds:
@@ -424,6 +425,9 @@ class RaceVerdict:
 
     def _format_numbers(self, entrant: Entrant) -> list[str]:
         race = self.race
+        if entrant.dropped_s is not None:
+            seconds = format_time(entrant.dropped_s).removesuffix(" s")
+            return [f"over {seconds}", f"under {race.find_gain(entrant):.2f}", "", ""]
         if entrant.errors:
             return ["", "", "", ""]
         seconds = format_time(entrant.average("time_s")).removesuffix(" s")

@@ -25,7 +25,7 @@ from offbeat.runtime.report.speedups import add_speedups
 from offbeat.runtime.studies import table as tables
 from offbeat.runtime.studies.graphs import store_graphs
 from offbeat.runtime.studies.labels import is_stored_graph
-from offbeat.runtime.studies.lines import Line
+from offbeat.runtime.studies.lines import DROPPED, Line
 from offbeat.runtime.studies.runner import Progress, run_study
 from offbeat.runtime.studies.study import Cell, Study, build_rows
 from offbeat.runtime.studies.study_table import LABEL
@@ -313,6 +313,7 @@ def study(
             keys = [key for key in cell.axes if key not in sweep.labelled_keys]
             name = tables.label_setting({key: labels.get(key, cell.axes[key]) for key in keys})
             outcome = f"failed: {line['error']}" if "error" in line else "finished"
+            outcome = line["error"] if DROPPED in line else outcome
             count = done if sweep.has_race else f"{done}/{total}"  # a race plans as it goes
             print(f"[{count}] {name}, seed {cell.seed}: {outcome}", file=sys.stderr)
 

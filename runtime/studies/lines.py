@@ -8,7 +8,8 @@ have ``method_notes``, on what its method has derived from the optimiser.
 The line of a script also has ``evaluations``, a second curve, and ``recorded``, the settings in
 its run folder. It may have its ``first_step``, checksums of its ``weights``, and the files that
 were its ``inputs`` and ``outputs``, or that it has ``loaded`` as checkpoints. That of an unchanged
-script has the ``UNCHANGED_FIELDS`` of its summary.
+script has the ``UNCHANGED_FIELDS`` of its summary. A run that a race has ended early has an
+``error``, and the emulated time that it had reached as ``dropped_s``.
 
 A later line replaces an earlier one with the same key.
 """
@@ -26,6 +27,7 @@ from offbeat.core.errors import ConfigError, StorageError
 from offbeat.runtime.formats.corrections import FIRST_REVISION, LAST_UNRECORDED_REVISION, REVISION
 
 CELLS = "cells.jsonl"
+DROPPED = "dropped_s"
 SYNC_S = 2.0  # between two calls of fsync
 VERSION = version("offbeat")
 # The first release wrote no checksum. Only lines with no other keys are accepted without one.

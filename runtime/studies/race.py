@@ -6,6 +6,9 @@ other seeds, then runs with equal speeds, and longer runs if it has ended worse 
 none is left that could be first. The same search among the methods that take DDP's own steps with
 one model finds the safe choice. If a compressed all-reduce ends worse there, a finer one joins.
 
+With a budget, a first run is dropped once it is later than a method with one model that has ended
+well. If that method fails on other seeds, the dropped run may have to be repeated.
+
 Like the search for tuned values, the race has no state. It is repeated from the start whenever
 more runs have finished, so it makes the same choices after an interruption.
 """
@@ -16,12 +19,12 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from itertools import pairwise
 from statistics import mean
-from typing import Literal
+from typing import Literal, NamedTuple
 
 from offbeat.core.registry import Fraction, Positive, PositiveInt, settings
 from offbeat.runtime.experiment import metrics
 from offbeat.runtime.experiment.divergence import describe_divergence
-from offbeat.runtime.studies.lines import Line, get_curve
+from offbeat.runtime.studies.lines import DROPPED, Line, get_curve
 from offbeat.runtime.studies.script_metrics import choose_script_metric, fail_without_metric
 from offbeat.runtime.studies.search import Setting
 from offbeat.runtime.studies.table import get_line_direction
@@ -45,6 +48,13 @@ ReadLine = Callable[[Setting, int], Line | None]  # returns a seed's run, or Non
 
 class _MissingRunsError(Exception):
     """Ends a search that needs runs which have not finished."""
+
+
+class TimeToBeat(NamedTuple):
+    """A run of so many ``steps`` cannot be first if it takes more than ``time_s``."""
+
+    time_s: float = math.inf
+    steps: float = 0
 
 
 @settings
@@ -116,6 +126,11 @@ class Entrant:
         """Why runs have failed, by seed."""
         return {seed: line["error"] for seed, line in self.lines.items() if "error" in line}
 
+    @property
+    def dropped_s(self) -> float | None:
+        """The emulated time at which its only run was dropped, if it was."""
+        return next((line[DROPPED] for line in self.lines.values() if DROPPED in line), None)
+
     def keep_finished_runs(self) -> Entrant:
         """Return a copy without the seeds whose runs are missing."""
         equal = self.on_equal_speeds
@@ -147,6 +162,7 @@ class Race:
         is_finished: Whether no further run is needed.
         winner: The method to advise; None to keep DDP, or if there is no verdict.
         safe_choice: The same among the methods that take DDP's own steps with one model.
+        repeated: A method whose dropped run is needed whole, since it may be first after all.
         overfits: Whether DDP ends clearly worse than its best evaluation. The result of every run
             is then its best evaluation, and not its last.
     """
@@ -169,6 +185,7 @@ class Race:
         ]
         self.winner: Entrant | None = None
         self.safe_choice: Entrant | None = None
+        self.repeated: Entrant | None = None
         self.is_finished = self.overfits = False
         for entrant in self.entrants:
             self._read_runs(entrant)
@@ -281,9 +298,18 @@ class Race:
         return is_as_long and not names.isdisjoint(ONE_MODEL_METHODS)
 
     def find_gain(self, entrant: Entrant) -> float:
-        """Return how many times sooner a method ends than ``ddp`` does on the same seeds."""
-        own_s = entrant.average("time_s")
+        """Return how many times sooner a method ends than ``ddp``; at most, if it was dropped."""
+        own_s = entrant.dropped_s or entrant.average("time_s")
         return self.ddp.average("time_s", entrant.seeds) / own_s if own_s else math.nan
+
+    def find_time_to_beat(self) -> TimeToBeat:
+        """Return the limit for the methods' first runs. Their further runs have none."""
+        if not (self.has_ddp_finished and self.has_result) or all(one.lines for one in self.rivals):
+            return TimeToBeat()
+        safe = [one for one in self.rivals if self.takes_ddps_steps(one) and self.ends_well(one)]
+        gain = max([MIN_GAIN, *map(self.find_gain, safe)])
+        time_s, steps = (self.ddp.average(name, self.seeds[:1]) for name in ("time_s", "step"))
+        return TimeToBeat(self._tie * time_s / gain, steps)
 
     @property
     def gain_to_beat(self) -> float:
@@ -349,6 +375,9 @@ class Race:
                 return leader
             best = max(hopes[entrant] for entrant in remaining)
             entrant = next(one for one in remaining if self._tie * hopes[one] >= best)
+            if entrant.dropped_s is not None:
+                self.repeated = entrant
+                raise _MissingRunsError
             if entrant.seeds != self.seeds:
                 entrant.seeds = self.seeds
                 self._read_runs(entrant)
@@ -365,6 +394,8 @@ class Race:
 
     def _estimate_best_gain(self, entrant: Entrant, may_lengthen: bool) -> float:
         """Return a method's gain if its next runs end well; 0 if it gets no further ones."""
+        if entrant.dropped_s is not None:
+            return self.find_gain(entrant)
         runs = filter(None, [entrant, entrant.on_equal_speeds])
         if any(math.isnan(one.average(self.metric)) for one in runs):
             return 0.0

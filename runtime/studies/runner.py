@@ -20,6 +20,7 @@ from offbeat.runtime.studies import pool
 from offbeat.runtime.studies.cell import CellJob, run_cell
 from offbeat.runtime.studies.code_parts import CODE_PARTS_KEY
 from offbeat.runtime.studies.lines import (
+    DROPPED,
     CellsFile,
     Done,
     Line,
@@ -27,6 +28,7 @@ from offbeat.runtime.studies.lines import (
     encode_line,
     start_line,
 )
+from offbeat.runtime.studies.race import TimeToBeat
 from offbeat.runtime.studies.script_checks import (
     IS_MISTAKE,
     OUTDATED,
@@ -73,7 +75,8 @@ def run_study(
         folders: Whether each cell keeps a run folder, with its trace and checkpoints.
         progress: Called after every cell.
         on_run: Receives each cell that has run, its line, and the cells done and to do in all.
-        deadline_s: A time of ``monotonic``. The first cell that ends after it is the last.
+        deadline_s: A time of ``monotonic``. The first cell that ends after it is the last. With
+            it, a race also drops the runs that can no longer win.
 
     Returns:
         Each finished cell of the study's table with its line, without rejected tuning trials.
@@ -95,7 +98,7 @@ def run_study(
         for note in describe_corrected_cells(done):
             log.warning("%s", note)
         if retry:
-            done = {key: line for key, line in done.items() if "error" not in line}
+            done = {key: line for key, line in done.items() if not _has_failed(line)}
         done = {key: line for key, line in done.items() if OUTDATED not in line}
         new_keys: set[str] = set()
         missing, wanted = _plan_fair_runs(study, done, file, new_keys)
@@ -103,13 +106,20 @@ def run_study(
         if study.script is None:
             study.judge.check_recorded([cell.table for cell in missing])
         logged: set[str] = set()
+
+        def find_time_to_beat() -> TimeToBeat:
+            if study.race is None or study.tune is not None or deadline_s == math.inf:
+                return TimeToBeat()
+            study.plan(done)
+            return study.race.find_time_to_beat()
+
         while missing and monotonic() < deadline_s:
             work = [_make_job(study, cell, folder, folders) for cell in missing]
             earlier = find_earlier_rates(line.get("version", "") for line in done.values())
             work = [job._replace(earlier_rates=earlier) for job in work]
-            failed = sum("error" in done.get(key, {}) for key in study.planned)
+            failed = sum(_has_failed(done.get(key, {})) for key in study.planned)
             progress(0, len(work), failed)
-            with closing(_run_jobs(study, work, engine, jobs, logged)) as lines:
+            with closing(_run_jobs(study, work, engine, jobs, logged, find_time_to_beat)) as lines:
                 for count, text in enumerate(lines, start=1):
                     line = study.add_directions(decode_line(text))
                     if line.get(IS_MISTAKE) and not _has_result(study, done):
@@ -117,7 +127,7 @@ def run_study(
                     file.add(text)
                     done[line["cell"]] = line
                     new_keys.add(line["cell"])
-                    failed += "error" in line
+                    failed += _has_failed(line)
                     on_run(study.planned[line["cell"]], line, count, len(work))
                     if study.script is not None:  # only a run shows what a script records
                         check_target(study, done, is_final=False)
@@ -140,6 +150,10 @@ def run_study(
             raise ConfigError(study.describe_missing_scores())
         log.warning("%s", study.describe_missing_scores())
     return [(cell, study.get_result(cell, done)) for cell in wanted]
+
+
+def _has_failed(line: Line) -> bool:
+    return "error" in line and DROPPED not in line
 
 
 def _has_result(study: Study, done: Done) -> bool:
@@ -182,7 +196,12 @@ def _save_study(study: Study, folder: Path) -> None:
 
 
 def _run_jobs(
-    study: Study, work: list[CellJob], engine: str, jobs: int, logged: set[str]
+    study: Study,
+    work: list[CellJob],
+    engine: str,
+    jobs: int,
+    logged: set[str],
+    find_time_to_beat: Callable[[], TimeToBeat],
 ) -> Generator[bytes]:
     """Yield each cell's encoded line: first those that share a run, and then the rest.
 
@@ -198,7 +217,7 @@ def _run_jobs(
     if study.script is not None:
         from offbeat.runtime.studies.script_cell import run_script_cells
 
-        yield from run_script_cells(work, jobs, limit_s)
+        yield from run_script_cells(work, jobs, limit_s, find_time_to_beat)
         return
     remaining = {job.cell: job for job in work}
     code = {path for job in work for path in list_code_files(job.table)} if study.files else ()

@@ -9,7 +9,7 @@ import sys
 import tempfile
 import time
 from collections import deque
-from collections.abc import Generator, Sequence
+from collections.abc import Callable, Generator, Sequence
 from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any
@@ -28,8 +28,9 @@ from offbeat.runtime.launch.project_view import ProjectView
 from offbeat.runtime.launch.script_log import LOG_VARIABLE, LogEntry, ScriptFailed, read_script_log
 from offbeat.runtime.run.lock import RunLock
 from offbeat.runtime.studies.cell import CellJob
-from offbeat.runtime.studies.lines import Line, encode_line, start_line
+from offbeat.runtime.studies.lines import DROPPED, Line, encode_line, start_line
 from offbeat.runtime.studies.loop_line import describe_loop_run, drop_repeated_steps, read_rows
+from offbeat.runtime.studies.race import TimeToBeat
 from offbeat.runtime.studies.script_checks import IS_MISTAKE
 from offbeat.runtime.studies.script_command import (
     OWN_FOLDER,
@@ -62,6 +63,7 @@ RUN_OFFBEAT = (
 KERNEL_CACHE = "TORCHINDUCTOR_CACHE_DIR"  # which all runs share, although it is temporary
 POLL_S = 0.1
 STOP_S = 30.0  # for a launch to end its workers, before it is killed
+MIN_SAVED_S = 10.0  # a run that cannot win is dropped only if that saves so much real time
 MEMORY_MARGIN = 1.25
 ERROR_LINE = re.compile(r"(?:^|: )((?:[\w.]+(?:Error|Exception)|\S+: error): .*)")
 OWN_LINE = re.compile(r"(?:\[\w+\] )?offbeat: (.*)")  # from the driver, or from a machine
@@ -94,6 +96,9 @@ class Launch:
         self.job, self.folder = job, Path(job.folder)
         self.started_s = time.monotonic()
         self.is_late = False
+        self._dropped_s: float | None = None
+        self._stepping_since_s: float | None = None
+        self._metrics_bytes = 0
         clear_run_folder(self.folder)
         self._log = self.folder.resolve() / SCRIPT_LOG
         self._log.touch()
@@ -157,6 +162,18 @@ class Launch:
         """Whether all its workers have started, and so have most of their memory."""
         return (self.folder / "metrics.jsonl").exists()
 
+    def drop_if_beaten(self, limit: TimeToBeat) -> None:
+        """End the command if its emulated time is beyond the ``limit``, and much is left."""
+        path, now_s = self.folder / "metrics.jsonl", time.monotonic()
+        if not self.has_stepped or (size := path.stat().st_size) == self._metrics_bytes:
+            return
+        self._metrics_bytes, self._stepping_since_s = size, self._stepping_since_s or now_s
+        if limit.steps and (rows := read_rows(path)) and rows[-1]["time_s"] > limit.time_s:
+            left_s = (now_s - self._stepping_since_s) * (limit.steps / max(rows[-1]["step"], 1) - 1)
+            if left_s > MIN_SAVED_S:
+                self._dropped_s = rows[-1]["time_s"]
+                self.stop()
+
     def stop(self) -> None:
         """End the command, and with it its workers."""
         self.process.terminate()
@@ -186,6 +203,10 @@ class Launch:
             replace_script_paths(table, check_digest, digests)
             if self.is_late:
                 line["error"] = f"took longer than {limit_s:g} s"
+            elif self._dropped_s is not None:
+                line["error"] = f"dropped after {self._dropped_s:,.4g} s, when it could not win"
+                line["recorded"] = read_toml(self.folder / "experiment.toml")
+                line[DROPPED] = self._dropped_s
             elif self.process.returncode:
                 line |= self._describe_failure(entries)
             if "error" not in line:
@@ -293,15 +314,21 @@ class MemoryBudget:
         return MEMORY_MARGIN * self._worker_bytes * (taken + workers) < self._free_bytes
 
 
-def run_script_cells(work: Sequence[CellJob], jobs: int, limit_s: float) -> Generator[bytes]:
+def run_script_cells(
+    work: Sequence[CellJob],
+    jobs: int,
+    limit_s: float,
+    find_time_to_beat: Callable[[], TimeToBeat] = TimeToBeat,
+) -> Generator[bytes]:
     """Yield each cell's encoded line. At most ``jobs`` run at a time, and fewer if memory is short.
 
     Fleets whose batches take their real time run one after the other, since they are timed.
+    ``find_time_to_beat`` is asked again after each line.
     """
     fleets = {job.cell: parse_fleet(job.table["fleet"]) for job in work}
     if any(fleet.law().measured for fleet in fleets.values()):
         jobs = 1
-    todo, budget = deque(work), MemoryBudget()
+    todo, budget, time_to_beat = deque(work), MemoryBudget(), find_time_to_beat()
     running: list[Launch] = []
     try:
         while todo or running:
@@ -317,11 +344,14 @@ def run_script_cells(work: Sequence[CellJob], jobs: int, limit_s: float) -> Gene
                 if launch.process.poll() is None and time.monotonic() > launch.started_s + limit_s:
                     launch.is_late = True
                     launch.stop()
+                if launch.process.poll() is None:
+                    launch.drop_if_beaten(time_to_beat)
                 if launch.process.poll() is not None:
                     running.remove(launch)
                     with closing(launch):
                         line = launch.read_line(limit_s)
                     yield encode_line(line)
+                    time_to_beat = find_time_to_beat()
     finally:
         for launch in running:
             launch.process.terminate()

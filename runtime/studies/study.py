@@ -582,6 +582,9 @@ class Study:
             missing |= {run.key: run for run in cells if run.key not in done}
         if self.race is not None:  # its runs with equal speeds are no rows of the table
             missing |= {key: one for key, one in self._race_cells.items() if key not in done}
+            if self.race.repeated is not None:
+                whole = self._make_cell(self.race.repeated.axes, self.seeds[0])
+                missing[whole.key] = whole
         return list(missing.values()), wanted
 
     def _choose_runs(

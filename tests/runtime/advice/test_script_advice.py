@@ -37,6 +37,7 @@ class Cluster:
         exact_methods: The same for a whole spec string.
         with_equal_speeds: The same, if it differs on a fleet without stragglers.
         unchanged: The fields that the summary of an unchanged script adds.
+        has_long_runs: Whether it pays to drop a run.
         runs: The method and the script's options of each launch.
     """
 
@@ -44,14 +45,19 @@ class Cluster:
         self.methods, self.runs, self.recorded = {}, [], {}
         self.with_equal_speeds, self.exact_methods = {}, {}
         self.metric, self.first_value, self.communicating_s = "val_loss", 9.0, 50
+        self.has_long_runs = False
         self.evaluated_share, self.interrupt_at = 1, math.inf
         self.unchanged = {"resize_obstacle": "", "needs_ddp": "", "collectives": []}
 
-    def run_cells(self, work, jobs, limit_s):
+    def run_cells(self, work, jobs, limit_s, find_time_to_beat):
         for job in work:
             if len(self.runs) >= self.interrupt_at:
                 raise KeyboardInterrupt
-            yield encode_line(self.make_line(job))
+            line, late_s = self.make_line(job), 1.02 * find_time_to_beat().time_s
+            if self.has_long_runs and line["final"]["time_s"] > late_s:
+                line = {key: line[key] for key in (*start_line(job.cell, job.table), "recorded")}
+                line |= {"wall_s": 1, "error": "dropped", "dropped_s": late_s}
+            yield encode_line(line)
 
     def make_line(self, job):
         words, launch = job.table["arguments"], job.table["launch"]
@@ -299,6 +305,31 @@ def test_a_race_estimates_its_duration_and_stops_after_its_minutes(cluster, monk
     assert len(cluster.runs) == 10
     words = "--minutes", "0", "--out", "tuned", "--tune", "lr=1,2", *SEEDED, "--lr", "{lr}"
     assert "no verdict yet" in cluster.advise(*words)
+
+
+def test_with_a_budget_a_run_that_cannot_win_is_dropped(cluster):
+    cluster.has_long_runs = True
+    cluster.methods = {"ddp": (100, 1.0), "allreduce": (50, 1.0), "asgrad": (40, 1.0)}
+    output = cluster.advise("--minutes", "60")
+    assert "Use AsGrad" in output
+    assert "failed" not in output
+    row = cluster.read_table()["MoTEF"]
+    assert (row["outcome"], row["times sooner"]) == ("dropped", "under 1.96")
+    runs = len(cluster.runs)
+    assert "Use AsGrad" in cluster.advise()
+    assert len(cluster.runs) == runs
+    cluster.advise("--out", "without a budget")
+    assert "dropped" not in Path("without a budget", "results.csv").read_text()
+
+
+def test_a_dropped_run_is_repeated_if_the_leader_fails_on_other_seeds(cluster):
+    cluster.has_long_runs = True
+    cluster.methods = {"ddp": (100, 1.0), "allreduce": by_seed(50, 1.0, 2.0, 2.0)}
+    cluster.methods["asgrad"] = 70, 1.0
+    assert "Use AsGrad: it ends as well as ddp, 1.43 times" in cluster.advise(
+        "--minutes", "60", *SEEDED
+    )
+    assert cluster.list_values("asgrad", "seed") == ["0", "0", "1", "2"]
 
 
 @pytest.mark.parametrize("finished", [1, 2, 3, 7, 10])

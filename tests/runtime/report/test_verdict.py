@@ -40,7 +40,7 @@ def run(tmp_path, monkeypatch):
                 "splits": {},
             }
 
-        def run_cells(work, jobs, limit_s):
+        def run_cells(work, jobs, limit_s, find_time_to_beat):
             yield from (encode_line(make_line(job)) for job in work)
 
         monkeypatch.setattr(script_cell, "run_script_cells", run_cells)

@@ -12,6 +12,11 @@ import offbeat
 from offbeat.core.errors import ConfigError
 from offbeat.runtime.report.collection import collect_runs
 from offbeat.runtime.report.report import collect_data
+from offbeat.runtime.studies.lines import decode_line
+from offbeat.runtime.studies.race import TimeToBeat
+from offbeat.runtime.studies.runner import _make_job
+from offbeat.runtime.studies.script_cell import run_script_cells
+from offbeat.runtime.studies.study import Study
 
 SCRIPT = """
 import os, sys
@@ -154,3 +159,18 @@ def test_a_study_of_a_script_that_is_not_ported_ends_after_one_run():
     with pytest.raises(ConfigError, match=r"pass --ddp package/train\.py"):
         offbeat.study(table, jobs=1)
     assert len(list(Path("runs").glob("*/runs/*/output.log"))) == 1
+
+
+@pytest.mark.wide
+def test_a_race_ends_a_real_run_that_cannot_win(tmp_path):
+    slow = "torch.ones(1))\n    time.sleep(8 * ('SLOW' in sys.argv))\n"
+    script = SCRIPT.replace("torch.ones(1))\n", slow).replace("import os,", "import time, os,")
+    Path("package/train.py").write_text(script)
+    study = Study.made(describe_study("package/train.py snapshot.pt SLOW"), ())
+    (cell,), _ = study.plan({})
+    job = _make_job(study, cell, tmp_path, keeps_folder=True)
+    (text,) = run_script_cells([job], 1, 300, lambda: TimeToBeat(time_s=0.5, steps=8))
+    line = decode_line(text)
+    assert line["error"].startswith("dropped after ")
+    assert line["dropped_s"] > 0.5
+    assert line["recorded"]["fleet"]["workers"] == 2
