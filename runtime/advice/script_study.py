@@ -222,6 +222,12 @@ def choose_metric(line: Line, given: str | None) -> str:
             f"--set better.{name}=higher or lower."
         )
     assert metric is not None
+    if metric in line.get("batch_losses", ()):
+        raise ConfigError(
+            f'--metric: "{metric}" is the loss of a single training batch, whose noise is larger '
+            "than the differences between the methods. Let the script print a loss on held-out "
+            "data or an epoch's mean, and pass the text before that."
+        )
     if line["final"].get(metric) is None:
         raise ConfigError(
             f"{option}: with ddp, its last {metric} is not finite, so there is no result to match. "

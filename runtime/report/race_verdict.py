@@ -64,7 +64,7 @@ def describe_own_models(lines: Mapping[str, Sequence[Line]]) -> str:
         return ""
     return (
         f"For {join_names(names)}, the result is that of rank 0's own model, since the metric "
-        "comes from a training batch or from an evaluation in every step."
+        "comes from its training batches or from an evaluation in every step."
     )
 
 

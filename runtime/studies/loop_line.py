@@ -18,7 +18,7 @@ from offbeat.runtime.studies.script_metrics import find_directions
 Row = dict[str, Any]
 
 SPECTRAL_GAP = "spectral_gap"  # in the experiment.toml of gossip
-UNCHANGED_FIELDS = ("collectives", "is_own_model", "resize_obstacle", "needs_ddp")
+UNCHANGED_FIELDS = ("collectives", "is_own_model", "resize_obstacle", "needs_ddp", "batch_losses")
 
 
 def read_rows(path: Path) -> list[Row]:

@@ -4,10 +4,12 @@ A script may print an evaluation before its first step, or after it has destroye
 So these records belong to the process, and each training lends them its status.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from copy import copy
 from pathlib import Path
 from typing import Any
+
+from torch import Tensor
 
 from offbeat.runtime.distributed.comm.status import RankStatus
 from offbeat.runtime.distributed.peers.group.timing import list_collectives
@@ -15,6 +17,7 @@ from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings
 from offbeat.runtime.distributed.reporting.journal import Summarized, journal
 from offbeat.runtime.distributed.reporting.progress import Progress, ProgressWriter
 from offbeat.runtime.distributed.reporting.run_log import RunLog
+from offbeat.runtime.unchanged.batch_losses import BatchLosses
 
 
 class ScriptRecords:
@@ -30,6 +33,7 @@ class ScriptRecords:
         self._status = RankStatus()
         self._read_others: Callable[[], Progress] = lambda: Progress(0, {})
         self._writer: ProgressWriter | None = None
+        self._batch_losses = BatchLosses()
         self.has_own_model = False
         self.details = {"is_own_model": False, "resize_obstacle": "", "needs_ddp": ""}
 
@@ -64,12 +68,18 @@ class ScriptRecords:
         if self._writer is not None:
             self._writer.run_log.note_first_step(settings)
 
+    def note_backward(self, roots: Sequence[Tensor]) -> None:
+        """Note the losses of a training batch."""
+        if self._launch is not None and self._launch.metric:
+            self._batch_losses.add_backward(roots, self._status.run_step)
+
     def add_evaluation(self, name: str, value: float) -> None:
         """Record a printed value. It replaces an earlier one of the same step, a running mean."""
         status, step = self._status, self._status.run_step
         kept = [one for one in status.evaluations if one[1] != name]
         status.evaluations = [*kept, (step, name, value, 1)]
         self.details["is_own_model"] = self.has_own_model
+        self._batch_losses.add_value(name, value)
         journal.note_status(status)
         if self._writer is not None:
             self._writer.note_evaluation(step)
@@ -77,6 +87,7 @@ class ScriptRecords:
     def close(self, is_finished: bool, losses: Mapping[str, object]) -> None:
         """Complete the records, with the summary's keys on ``losses``."""
         details = {**self.details, "collectives": list_collectives(), **losses}
+        details["batch_losses"] = self._batch_losses.names
         journal.note(Summarized, details)
         if self._writer is not None:
             self._writer.run_log.details = details

@@ -266,6 +266,7 @@ class UnchangedScript:
         roots, ends_batch = list_tensors(tensors), self._phase is Phase.IN_BATCH
         if ends_batch:
             self._hide_model()
+        self.takeover.records.note_backward(roots)
         with (
             self._being_busy(),
             self._batches.going_backward(roots, grad_tensors, ends_batch) as own,

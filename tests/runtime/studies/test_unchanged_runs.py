@@ -137,6 +137,19 @@ def test_advise_shows_candidates_after_one_run(metric):
 
 
 @pytest.mark.wide
+def test_advise_refuses_the_loss_of_one_batch():
+    script = SCRIPT.replace(
+        "(ddp(inputs).square().mean() / 2)", "(loss := ddp(inputs).square().mean() / 3)"
+    )
+    Path("package/train.py").write_text(script.replace("abs(model.weight.item())", "loss:.5f"))
+    code, output = run_command(
+        "advise", "2 1s", "--ddp", "package/train.py", "--metric", "val loss"
+    )
+    assert code == 2
+    assert "the loss of a single training batch" in " ".join(output.split())
+
+
+@pytest.mark.wide
 def test_the_advised_line_repeats_the_advised_run():
     fleet = "2 1s stragglers=1x4"
     code, output = run_command("advise", fleet, "--ddp", "package.train", "--metric", "val loss")
