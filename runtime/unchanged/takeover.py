@@ -239,7 +239,11 @@ class Takeover:
         if self.training is not None and optimizer in self.training.optimizers:
             return True
         own = list_parameter_ids(optimizer)
-        return any(id(p) in own for wrapper in self._wrappers for p in wrapper.parameters())
+        return any(
+            id(p) in own and (p.requires_grad or id(p) in info.trainable)
+            for wrapper, info in self._wrappers.items()
+            for p in wrapper.parameters()
+        )
 
     def _list_optimizers(self) -> list[Optimizer]:
         """Return the models' optimisers, without those that a later or an outer one replaces."""

@@ -31,7 +31,8 @@ class Stage(IntEnum):
     LOOP_END = 3
     DROPPED_GRADIENT = 4
     REPLACED_WEIGHTS = 5
-    LOCAL_LOOP_END = 6  # after a batch within no_sync(), which may follow all of the above
+    PARTIAL_CALL_IN_BATCH = 6
+    LOCAL_LOOP_END = 7  # after a batch within no_sync(), which may follow all of the above
 
 
 class Place(NamedTuple):

@@ -192,7 +192,8 @@ class Turns:
 
     def enter_partial_call(self, cannot_step: bool) -> None:
         """Before a call of some ranks, take the others' step if this one's gradient is unusable."""
-        self._move_to(self.place._replace(stage=Stage.PARTIAL_CALL))
+        stage = Stage.PARTIAL_CALL_IN_BATCH if self._is_in_batch else Stage.PARTIAL_CALL
+        self._move_to(self.place._replace(stage=stage))
         if cannot_step and self._unstepped:
             self._catch_up(is_one_enough=True)
 

@@ -4,6 +4,7 @@ import json
 import random
 import subprocess
 import sys
+from pathlib import Path
 
 import generated_core_runs
 import generated_outage_runs
@@ -48,6 +49,29 @@ def test_rare_combinations(seed):
 @pytest.mark.parametrize("seed", [30023, 30086, 33040, 33304, 50037, 50268, 51007, 51031, 51254])
 def test_rare_combinations_of_the_core_methods(seed):
     assert not check_seeds(seed, 1, generated_core_runs).get("faults")
+
+
+RARE_HABITS = {
+    "a message in the batch after a clamp": (
+        "asgrad",
+        "batch=6, leftover='carry', scaler='overflow', clip='norm', layer='checkpoint', "
+        "point='before_backward', weights='clamped', optimizer='switched', resume='distributed', "
+        "collective='ring'",
+    ),
+    "an optimiser of frozen weights": ("asgrad", "weights='frozen', optimizer='in_backward'"),
+}
+
+
+@pytest.mark.wide
+@pytest.mark.parametrize("name", RARE_HABITS)
+def test_rare_habits_of_the_core_methods(name):
+    method, habits = RARE_HABITS[name]
+    steps = generated_core_runs.METHODS[method]
+    case = f"Case(dict({habits}), {method!r}, delay_seed=80000, local_steps={steps})"
+    code = f"from generated_core_runs import *; print(check_case({case})[::2])"
+    folder = Path(generated_core_runs.__file__).parent
+    done = subprocess.run([sys.executable, "-c", code], cwd=folder, capture_output=True, text=True)
+    assert done.stdout == "('', True)\n", done.stderr
 
 
 @pytest.mark.wide
