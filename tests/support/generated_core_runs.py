@@ -39,7 +39,8 @@ def draw_case(seed):
     is_balanced, is_launched = (
         generator.random() < one for one in (BALANCED_SHARE, LAUNCHED_SHARE)
     )
-    return Case(habits, method, is_balanced, is_launched, seed, METHODS[method])
+    has_real_links = is_launched and generator.random() < 0.5
+    return Case(habits, method, is_balanced, is_launched, seed, METHODS[method], has_real_links)
 
 
 def are_equal(records):
@@ -108,7 +109,8 @@ def find_changed_training(case, run):
     )
     is_repeatable = case.method.startswith("motef") and not case.script.skip
     is_repeatable &= not (case.script.resume or case.script.retry == "rollback")
-    if not (case.is_launched or (looks_alone and is_repeatable and case.script.layer is None)):
+    is_emulated = case.is_launched and not case.has_real_links
+    if not (is_emulated or (looks_alone and is_repeatable and case.script.layer is None)):
         return ""
     again = run_script(
         case._replace(habits=case.habits | {"evaluation": None}) if looks_alone else case

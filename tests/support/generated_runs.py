@@ -73,6 +73,7 @@ class Case(NamedTuple):
     is_launched: bool = False
     delay_seed: int | None = None  # of the ranks' random delays
     local_steps: int | None = None
+    has_real_links: bool = False  # if it is launched
 
     @property
     def script(self):
@@ -167,7 +168,8 @@ def fork_ranks(folder, ranks, patch, delay_seed=None):
 
 def launch(folder, ranks, case):
     speeds = "100ms" if case.delay_seed is None else "lognormal(0.7, mean=0.1)"
-    words = ["launch", "--fleet", f"{ranks} {speeds} stragglers=1x{SLOWDOWN}", "--out", "run"]
+    fleet = f"{ranks}" if case.has_real_links else f"{ranks} {speeds} stragglers=1x{SLOWDOWN}"
+    words = ["launch", "--fleet", fleet, "--out", "run"]
     words += ["--local-steps", str(case.local_steps)] * bool(case.local_steps)
     words += ["--algorithm", case.method, *["--balance", "batch-size"] * case.is_balanced]
     done = run_forked(command(*words, "--ddp", "train.py"), cwd=folder, capture_output=True, text=True, timeout=LIMIT_S)  # fmt: skip # noqa: E501
