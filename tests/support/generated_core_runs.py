@@ -54,6 +54,8 @@ def find_split_models(case, run, reference):
     script = case.script
     has_epochs = script.sampler != "none" and script.loop in (None, "skips_batches")
     has_epochs &= script.loader != "read_ahead" and script.average != "wrapper"
+    # The first clamp is a large edit, so the weights that a rollback copies then are a rank's own.
+    has_epochs &= not (script.weights == "clamped" and script.retry == "rollback")
     kinds = ["shown"] * (script.evaluation not in ("first_rank", "saved")) + ["epoch"] * has_epochs
     for kind in kinds:
         own, plain = ([rank[kind] for rank in one.ranks] for one in (run, reference))

@@ -1,5 +1,6 @@
 """The DDP examples, and scripts of Accelerate, Trainer and Lightning, against torchrun."""
 
+import signal
 import sys
 from functools import cache
 from importlib.util import find_spec
@@ -7,8 +8,9 @@ from pathlib import Path
 
 import pytest
 import torch
+from fleets import FleetRun
 from ports import find_free_ports
-from unchanged import SCRIPT, assert_same_weights, run_command, run_launch, run_torchrun
+from unchanged import SCRIPT, Run, assert_same_weights, run_command, run_launch, run_torchrun
 
 pytestmark = [
     pytest.mark.trainers,
@@ -99,3 +101,65 @@ def test_lightning_starts_its_own_ranks_and_trains_a_gan(tmp_path, monkeypatch, 
     # Each weight has moved by up to 0.044.
     tolerance = 1e-6 if method == "allreduce" else 0.025
     assert_same_weights(first, run_ddp("gan", 2, LIBRARIES).ranks[0]["model"], tolerance)
+
+
+# Once a checkpoint exists, the first attempt becomes slow enough to be interrupted.
+PRELUDE = """
+import sys, time
+from pathlib import Path
+from torch.optim.optimizer import register_optimizer_step_post_hook
+
+def slow_down(*_):
+    if Path({saved!r}).exists() and not Path("ready").exists():
+        Path("ready").touch()
+    time.sleep(1 if Path("ready").exists() and len(sys.argv) == 2 else 0)
+
+register_optimizer_step_post_hook(slow_down)
+"""
+RECIPES = {  # the first checkpoint, the argument that resumes, the metric, and the script's changes
+    "trainer": (
+        "out/checkpoint-12",
+        "last",
+        "eval_loss",
+        {"sys.argv[2] if len(sys.argv) > 2 else None": "len(sys.argv) > 2"},
+    ),
+    "accelerate": ("out/step-12", "out/step-12", ", loss", {}),
+    "lightning": (
+        "out/last.ckpt",
+        "last",
+        "val loss",
+        {
+            "save_top_k=-1": "save_top_k=-1, save_last=True",
+            "    def configure_optimizers": "    def on_validation_end(self):\n"
+            "        self.print('val loss', self.trainer.callback_metrics['loss'].item())\n\n"
+            "    def configure_optimizers",
+        },
+    ),
+}
+
+
+@pytest.mark.wide
+@pytest.mark.parametrize("name", RECIPES)
+def test_after_ctrl_c_the_librarys_own_resume_ends_at_torchruns_weights(name, tmp_path, run_ddp):
+    saved, resume, metric, changes = RECIPES[name]
+    text = (EXAMPLES / f"{name}_ddp.py").read_text()
+    for old, new in changes.items():
+        assert old in text
+        text = text.replace(old, new)
+    script = tmp_path / "train.py"
+    script.write_text(PRELUDE.format(saved=saved) + text)
+    words = "--fleet", "2", "--metric", metric, "--ddp", script, "--", "out"
+    run = FleetRun(tmp_path, words)
+    try:
+        run.wait_for((tmp_path / "ready").exists)
+        run.process.send_signal(signal.SIGINT)
+        run.check_end(130)
+        run = FleetRun(tmp_path, [*words, resume])
+        run.check_end(0)
+    finally:
+        run.process.kill()
+    expected = run_ddp("", 2, EXAMPLES / f"{name}_ddp.py")
+    resumed = read_weights(Run(tmp_path, 0, run.output), name)
+    assert_same_weights(resumed, read_weights(expected, name), 1e-6)
+    loss = float(expected.output.rpartition(", loss ")[2].split()[0])
+    assert run.summary[metric.strip(", ").replace(" ", "_")] == pytest.approx(loss, abs=2e-3)
