@@ -24,13 +24,6 @@ _set_worker_signal_handlers = signal_handling._set_worker_signal_handlers
 _worker_loop = worker._worker_loop
 
 
-def get_group_store(group: Any) -> dist.Store:
-    """Return the store of a process group. torch has had a method for that only since 2.9."""
-    if hasattr(group, "get_group_store"):
-        return group.get_group_store()
-    return dist.distributed_c10d._get_process_group_store(group)
-
-
 @contextmanager
 def calling_before_post_hooks(optimizer: Any, function: Callable[[], None]) -> Iterator[None]:
     """Within the block, call ``function`` before the optimiser's step post hooks, if it has any."""

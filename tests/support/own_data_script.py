@@ -13,7 +13,6 @@ from gossip_script import write_row
 from torch import nn
 
 import offbeat
-from offbeat.runtime.distributed.comm.groups import get_group_store
 
 
 def train_epochs(method, lengths, epochs=3, **options):
@@ -45,7 +44,7 @@ def train_with_norm(method, steps, stalls=False, **options):
     inner = torch.optim.SGD(model.parameters(), 0.01)
     optimizer = offbeat.DistributedOptimizer(model, inner, method, **options)
     batch = torch.tensor([[-1.0], [1.0]]) + (3 if is_last else 1)
-    store, taken = dist.PrefixStore(f"norm {method}", get_group_store(dist.group.WORLD)), 0
+    store, taken = dist.PrefixStore(f"norm {method}", dist.group.WORLD.get_group_store()), 0
     for _ in range(steps):
         for inputs in optimizer.batches(lambda: batch):
             taken += 1

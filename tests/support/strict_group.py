@@ -32,7 +32,6 @@ from torch.distributed import distributed_c10d
 from torch.overrides import _get_current_function_mode_stack
 
 from offbeat.runtime.distributed.comm import transport
-from offbeat.runtime.distributed.comm.groups import get_group_store
 from offbeat.runtime.distributed.steppers.gradients import GradientAverager
 
 DTYPES = [torch.uint8, torch.bool, torch.int32, torch.int64]
@@ -408,7 +407,7 @@ def open_strict_world():
     Each rank is on a machine of its own. Restart the pool afterwards.
     """
     rank, size = dist.get_rank(), dist.get_world_size()
-    store = dist.PrefixStore("strict", get_group_store(dist.group.WORLD))
+    store = dist.PrefixStore("strict", dist.group.WORLD.get_group_store())
     dist.barrier()
     dist.destroy_process_group()
     with (

@@ -4,7 +4,6 @@ import os
 import re
 import shutil
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from pathlib import Path
 from tempfile import mkdtemp
 from typing import Any, NamedTuple
@@ -93,8 +92,6 @@ def fetch(source: str) -> None:
             unreachable.
     """
     folder = Path(place(source)).expanduser()
-    with suppress(OSError):
-        folder.rmdir()  # only if it is empty, which an earlier release could leave behind
     if not folder.exists():
         _download(source, {_parse_source(source)[3] or "train": ""}, folder)
     if any(folder.glob(f"{PARTIAL}*")) and not is_lenient():

@@ -24,7 +24,6 @@ from offbeat.runtime.distributed.comm.groups import (
     MAX_PAUSE_S,
     choose_watched,
     find_timeout,
-    get_group_store,
     poll_until_timeout,
     try_to_set,
 )
@@ -118,7 +117,7 @@ class ExchangeTracker:
         self.leave = weakref.finalize(self, _publish_end, store, last, os.getpid())
         call_at_exit_of_child(self.leave)
         if dist.get_rank() == 0 and os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != "True":
-            server = get_group_store(transport.group)
+            server = transport.group.get_group_store()
             atexit.register(_keep_store_open, server, store, left, self.leave)
 
     def count_exchange(self, kind: str = ROUND) -> None:

@@ -18,7 +18,7 @@ import torch.distributed as dist
 from offbeat.core import system
 from offbeat.core.errors import ComputeError
 from offbeat.core.interfaces import follow_nccl_interface
-from offbeat.runtime.distributed.torch_internals import get_backends, get_group_store, get_timeout
+from offbeat.runtime.distributed.torch_internals import get_backends, get_timeout
 
 log = logging.getLogger("offbeat")
 
@@ -55,7 +55,7 @@ def find_timeout(group: Any) -> timedelta:
     for backend in get_backends(group).values():
         if (timeout := get_timeout(backend)) is not None:
             return timeout
-    store: Any = get_group_store(group)  # torch's stubs lack its timeout
+    store: Any = group.get_group_store()  # torch's stubs lack its timeout
     return store.timeout
 
 
@@ -189,7 +189,7 @@ def open_store(prefix: str, for_threads: bool = False) -> dist.Store:
     world: Any = dist.group.WORLD
     stores = _stores.setdefault(world, {})
     if for_threads not in stores:
-        store = get_group_store(world)
+        store = world.get_group_store()
         stores[for_threads] = store.clone()
     return dist.PrefixStore(prefix, stores[for_threads])
 

@@ -38,7 +38,6 @@ from offbeat.runtime.distributed.comm.groups import (
     break_connections,
     connect_by_gloo,
     disconnect,
-    get_group_store,
 )
 from offbeat.runtime.distributed.comm.thread_device import use_device_on_thread
 
@@ -397,7 +396,7 @@ class Transport:
         if self._side is None:
             name = torch.tensor([secrets.randbits(62)])
             self.broadcast(name)
-            store = dist.PrefixStore(f"offbeat/threads/{name.item()}", get_group_store(self.group))
+            store = dist.PrefixStore(f"offbeat/threads/{name.item()}", self.group.get_group_store())
             with self.waiting_for(None):
                 gloo = connect_by_gloo(self.group, store)
             self._side = type(self)(self.group, self.model_device, self._dtype, gloo)

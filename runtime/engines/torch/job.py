@@ -26,7 +26,6 @@ from offbeat.runtime.distributed.comm.groups import (
     create_group,
     find_timeout,
     get_group_settings,
-    get_group_store,
 )
 from offbeat.runtime.distributed.comm.ranks import find_difference
 from offbeat.runtime.engines.torch import launcher
@@ -77,7 +76,7 @@ class TorchrunJob(RankGroup):
         with follow_nccl_interface():
             self._calls: dist.ProcessGroup = create_group(backend="gloo", timeout=timeout)
         self._messages: Any = None
-        self._store = get_group_store(self._calls)
+        self._store = self._calls.get_group_store()
         key = [f"offbeat/failure/{secrets.token_hex(8)}"]
         dist.broadcast_object_list(key, 0, self._calls)
         (self._failure_key,) = key

@@ -22,7 +22,6 @@ from torch.utils.data import DataLoader
 import offbeat
 from offbeat.runtime.allreduce import deadlines
 from offbeat.runtime.allreduce.deadlines import FIRST_STEPS
-from offbeat.runtime.distributed.comm.groups import get_group_store
 from offbeat.runtime.distributed.rounds import mailbox
 
 LATE = "async-allreduce"
@@ -396,7 +395,7 @@ def test_batches_of_unequal_sizes_are_weighted_by_their_samples(pool):
 
 def stall(rank, place):
     """Rank 0 goes on only once the others are far ahead, so they cannot have waited."""
-    store = dist.PrefixStore(f"stall {place}", get_group_store(dist.group.WORLD))
+    store = dist.PrefixStore(f"stall {place}", dist.group.WORLD.get_group_store())
     script = Script(f"{LATE}(max_delay=8)", pauses_s=[0.005] * N)
     with nobody_late():
         script.run_until(4).optimizer.synchronize()

@@ -25,7 +25,6 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 import offbeat
-from offbeat.runtime.distributed.comm.groups import get_group_store
 
 
 class Loop:
@@ -111,7 +110,7 @@ def train_epochs(rank, variant):
     loop = Loop(rank, VARIANTS[variant][0])
     events = record_events(loop.optimizer)
     totals = []
-    store = dist.PrefixStore(f"epochs {variant}", get_group_store(dist.group.WORLD))
+    store = dist.PrefixStore(f"epochs {variant}", dist.group.WORLD.get_group_store())
     for _ in range(2):
         for _ in loop.optimizer.epoch(range(20)):
             if rank == N - 1 and loop.steps == 10:
@@ -179,7 +178,7 @@ def test_a_plain_loop_is_correct_and_says_once_why_ranks_wait(pool):
 def outrun_stuck_rank(rank):
     loop = Loop(rank, "async-diloco(max_delay=2, weights=equal)")
     counts = loop.record_counts()
-    store = get_group_store(dist.group.WORLD)
+    store = dist.group.WORLD.get_group_store()
     key = "at the limit"
     for _ in loop.optimizer.epoch(range(30)):
         if (rank, loop.steps) == (0, 1 + 2 * LOCAL_STEPS):

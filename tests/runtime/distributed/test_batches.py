@@ -7,7 +7,7 @@ import signal
 import threading
 import time
 from collections import Counter
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from unittest.mock import patch
 
 import numpy as np
@@ -22,7 +22,6 @@ from torch.nn.parallel import DistributedDataParallel as DDP
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
 import offbeat
-from offbeat.runtime.distributed.comm.groups import get_group_store
 
 ASYNC = "async-diloco"
 LATE = "async-allreduce"
@@ -198,7 +197,7 @@ def test_a_synchronous_method_equals_ddp_through_epochs_and_a_resume(pool):
 
 def outrun_absent_rank(rank, place):
     """Rank 0 goes on only once all others have ended their loop, so none can have waited."""
-    store = dist.PrefixStore(place, get_group_store(dist.group.WORLD))
+    store = dist.PrefixStore(place, dist.group.WORLD.get_group_store())
     script = Script(f"{ASYNC}(max_delay=1)", make_loader(120, workers=1))
     optimizer = script.optimizer
 
@@ -314,22 +313,6 @@ def test_any_rank_reads_the_mean_over_all_batches_and_each_ranks_steps(method, p
         assert one.means == {"loss": pytest.approx(np.concatenate(values).mean())}
         assert (one.steps, one.counts) == ([*map(len, values)], {"loss": 12 * N})
         assert min(one.seconds_waited) > 0
-
-
-def train_on_older_torch(rank):
-    with suppress(AttributeError):
-        del dist.ProcessGroup.get_group_store
-    scripts = [Script(method).run_until(3) for method in ("allreduce", LATE)]
-    for script in scripts:
-        script.optimizer.close()
-    return [sum(script.optimizer.stats().steps) for script in scripts]
-
-
-@pytest.mark.wide
-def test_it_needs_no_method_that_torch_2_9_added(pool):
-    steps = pool.run(train_on_older_torch)
-    pool.restart()
-    assert steps == [[3 * N] * 2] * N
 
 
 def close_twice(rank, method):

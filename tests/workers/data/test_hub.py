@@ -1,6 +1,5 @@
 """Downloads from the Hugging Face hub: tokens, rate limits, faults and truncated data sets."""
 
-from pathlib import Path
 
 import pandas as pd
 import pytest
@@ -10,7 +9,7 @@ from offbeat import ConfigError
 from offbeat.core import input_rules
 from offbeat.deploy import shipping
 from offbeat.runtime.experiment import files
-from offbeat.workers.data import hub, load
+from offbeat.workers.data import load
 from offbeat.workers.tasks import mlp
 from offbeat.workers.tasks.lm import TEXT_FILES, read_text
 
@@ -78,7 +77,6 @@ def test_an_empty_list_is_not_cached(site, listing):
     with pytest.raises(ConfigError, match=r"lists no parquet files.*try again later"):
         load_values()
     site.data["ab/table"] = whole
-    Path(hub.place(SOURCE)).expanduser().mkdir(parents=True)  # as an earlier release left it
     assert len(load_values()) == 4
 
 
