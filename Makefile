@@ -7,7 +7,7 @@ BIN := $(VENV)/bin
 export OMP_NUM_THREADS ?= 1
 export OPENBLAS_NUM_THREADS ?= 1
 
-.PHONY: demo test rest launchers all release rounding smoke gpu oldest install-newest newest soak hard storm lint types generate pictures docs clean
+.PHONY: demo test test-3.15 rest launchers all release rounding smoke gpu oldest install-newest newest soak hard storm lint types generate pictures docs clean
 .DELETE_ON_ERROR:
 
 $(VENV)/.installed: .python-version pyproject.toml constraints.txt deploy/packaging.py
@@ -27,6 +27,12 @@ SUITE := $(BIN)/python -m pytest -q -n 3 --dist loadfile --no-loadscope-reorder
 
 test: $(VENV)/.installed  ## the quick suite: tests/suites/quick.txt
 	$(SUITE) --suite=quick $(TESTS)
+
+# `pip install .` gives most users the newest Python, and no Ray.
+LATEST_VENV := build/python3.15
+
+test-3.15:  ## the quick suite on Python 3.15, without Ray
+	$(MAKE) test PYTHON=python3.15 VENV=$(LATEST_VENV)
 
 $(VENV)/.trainers: $(VENV)/.installed
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile -c constraints.txt -e '.[transformers,lightning]'

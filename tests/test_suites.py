@@ -1,5 +1,7 @@
 """The lists that choose tests are up to date, and CI runs what they leave out."""
 
+from importlib.util import find_spec
+
 import pytest
 from suite_lists import COLLECTED, LISTS, RELEASE_LIST, REST, TESTS, SuiteList, find_suite
 
@@ -16,7 +18,8 @@ core
 def test_every_line_of_a_suite_matches_a_test(suite, pytestconfig):
     assert [line.name for line in LISTS[suite].lines if not line.path.exists()] == []
     if pytestconfig.args_source is not pytest.Config.ArgsSource.ARGS:  # else some are not collected
-        assert LISTS[suite].find_stale_lines(pytestconfig.stash[COLLECTED]) == []
+        stale = LISTS[suite].find_stale_lines(pytestconfig.stash[COLLECTED])
+        assert [line for line in stale if find_spec("ray") or "test_ray" not in line] == []
 
 
 def test_every_line_of_the_release_matches_a_test(pytestconfig):

@@ -11,7 +11,6 @@ import pytest
 import torch
 from faulty import Faulty, Straggling
 from image_files import write_idx
-from ray.cloudpickle import register_pickle_by_value
 from servers import WORKS, N, make
 
 import offbeat
@@ -37,7 +36,7 @@ KINDS = {
     "consensus-admm": "exact solutions",
 }
 EVERY = pytest.mark.parametrize("name", list(KINDS))
-register_pickle_by_value(faulty)  # actors cannot import this module
+pytest.importorskip("ray.cloudpickle").register_pickle_by_value(faulty)  # actors cannot import it
 ACTORS = []  # running actors, shared by tests that do not kill them
 
 

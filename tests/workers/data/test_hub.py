@@ -1,6 +1,5 @@
 """Downloads from the Hugging Face hub: tokens, rate limits, faults and truncated data sets."""
 
-
 import pandas as pd
 import pytest
 from mock_hub import TOKEN, serve_hub
