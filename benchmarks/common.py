@@ -37,6 +37,13 @@ def save_rows(name: str, rows: list[dict[str, Any]]) -> None:
         writer.writerows(rows)
 
 
+def replace_rows(name: str, rows: list[dict[str, Any]], keys: tuple[str, ...]) -> None:
+    """Replace those of the docs' results that have the same ``keys``, and keep the others."""
+    with (RESULTS / name).open(newline="") as file:
+        merged = {tuple(row[key] for key in keys): row for row in [*csv.DictReader(file), *rows]}
+    save_rows(name, list(merged.values()))
+
+
 class ResultsTable:
     """A table that is printed in Markdown as it grows, and that can be saved for the docs."""
 

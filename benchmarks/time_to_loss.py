@@ -6,11 +6,10 @@ interrupted benchmark continues when the command is repeated. The host need not 
 """
 
 import argparse
-import csv
 from pathlib import Path
 from typing import Any
 
-from common import RESULTS, save_rows, where
+from common import replace_rows, where
 
 import offbeat
 from offbeat.runtime.advice import script_study
@@ -45,7 +44,6 @@ GROUPS = {
 # A synchronous method waits for each delay as DDP does, and gains nothing on fast links.
 CLUSTER_GROUPS = dict.fromkeys(CLUSTERS, ("hooks", "int4", "two-bits", "core"))
 CLUSTER_GROUPS["random delays"] = ("asynchronous",)
-SAVED = RESULTS / "time_to_loss.csv"
 
 
 def run_race(cluster: str, group: str, steps: int, rates: str, folder: Path) -> Race:
@@ -97,13 +95,6 @@ def describe_entrant(race: Race, entrant: Entrant) -> dict[str, Any]:
     }
 
 
-def replace_saved_rows(rows: list[dict[str, Any]]) -> None:
-    """Replace the docs' results of these clusters and methods, and keep the others."""
-    with SAVED.open(newline="") as file:
-        merged = {(row["cluster"], row["method"]): row for row in [*csv.DictReader(file), *rows]}
-    save_rows(SAVED.name, list(merged.values()))
-
-
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--clusters", nargs="+", choices=CLUSTERS, default=list(CLUSTERS))
@@ -124,7 +115,7 @@ def main() -> None:
             for row in rows:
                 print(*row.values(), sep=", ", flush=True)
             if args.save:
-                replace_saved_rows(rows)
+                replace_rows("time_to_loss.csv", rows, ("cluster", "method"))
 
 
 if __name__ == "__main__":

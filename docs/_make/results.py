@@ -166,8 +166,18 @@ def tabulate_one_bit_losses() -> str:
 
 def tabulate_two_bit_losses() -> str:
     """Return the results of ``two_bits.py``."""
-    headings = "Problem", "Workers", "Steps", "DDP's loss", "Two bits", "Gap", "Gap by seed"
-    return format_table(headings, [list(row.values()) for row in read_csv("two_bits.csv")])
+    compressors = sorted({row["compressor"] for row in read_csv("two_bits.csv")})
+    by_problem: dict[str, dict[str, Row]] = defaultdict(dict)
+    for row in read_csv("two_bits.csv"):
+        by_problem[row["problem"]][row["compressor"]] = row
+    rows = []
+    for own in by_problem.values():
+        settings = [own["rotated2"][key] for key in ("problem", "workers", "steps", "ddp_loss")]
+        rows.append(
+            [*settings, *(f"{own[c]['excess']} ({own[c]['by_seed']})" for c in compressors)]
+        )
+    headings = "Problem", "Workers", "Steps", "DDP's loss", *(f"`{one}`" for one in compressors)
+    return format_table(headings, rows)
 
 
 def tabulate_hook_losses() -> str:
