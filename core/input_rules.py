@@ -7,7 +7,7 @@ and graphs by position, and keeps spaces and Unicode forms in names apart. Versi
 table is ambiguous: any " #" starts a comment, edge lists are undirected, and day numbers are
 seconds. Version 3 lets stray quotation marks swallow rows, takes the column "Unnamed: 0" and a
 total outside the first column for data, and accepts weighted edges that cannot mix, Slurm jobs
-without a state and a hub's truncated data.
+without a state, a hub's truncated data, and names that differ only in their case.
 Version 4 is described in the manual's pages on graphs and data.
 """
 

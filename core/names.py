@@ -6,8 +6,7 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 
 from offbeat.core.errors import ConfigError, shorten_text
-from offbeat.core.input_rules import is_legacy, refuses_ambiguity
-from offbeat.core.logs import log
+from offbeat.core.input_rules import is_legacy, is_lenient, refuses_ambiguity
 
 MAX_LISTED = 5  # names in an error message
 MAX_LABEL_LENGTH = 120
@@ -68,14 +67,16 @@ def number_repeats(labels: Iterable[str]) -> list[str]:
     return numbered
 
 
-def warn_of_similar_names(source: str, names: Iterable[str]) -> None:
-    """Warn if two names differ only in case, letter width or a final period, as typos do."""
+def check_similar_names(source: str, names: Iterable[str]) -> None:
+    """Raise ConfigError if two names differ only in case, letter width or a final period."""
     seen: dict[str, str] = {}
-    for name in names:
+    for name in () if is_lenient() else names:
         key = unicodedata.normalize("NFKC", name).casefold().removesuffix(".")
         if len(key) > 1 and (first := seen.setdefault(key, name)) != name:
-            log.warning('%s: "%s" and "%s" count as two different names.', source, first, name)
-            return
+            raise ConfigError(
+                f'{source}: "{first}" and "{name}" may be one name or two. Spell them alike, or '
+                "make them differ by more than their case or a final period."
+            )
 
 
 def match_names(

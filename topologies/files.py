@@ -15,7 +15,7 @@ import numpy as np
 
 from offbeat.core import input_rules
 from offbeat.core.errors import ConfigError
-from offbeat.core.names import warn_of_similar_names
+from offbeat.core.names import check_similar_names
 from offbeat.core.registry import File
 from offbeat.core.tables import NUMBER, Table, parse_integer, parse_integers, read_table
 from offbeat.core.text_files import READ_ERRORS, get_suffix, open_decompressed, read_text
@@ -300,7 +300,7 @@ def ends(table: Table) -> tuple[list[str], list[int], list[int]]:
                 )
         names = [spellings[n] for n in sorted(spellings)]
         name_of = {word: spellings[n] for n, word in zip(numbers, words, strict=True)}
-    warn_of_similar_names(table.path, names)
+    check_similar_names(table.path, names)
     index = {name: at for at, name in enumerate(names)}
     return names, [index[name_of[i]] for i, _ in pairs], [index[name_of[j]] for _, j in pairs]
 

@@ -18,7 +18,7 @@ from scipy.sparse import csr_array
 from offbeat.core.errors import ConfigError, suggest_name
 from offbeat.core.input_rules import is_legacy
 from offbeat.core.limits import check_memory
-from offbeat.core.names import normalize_name, warn_of_similar_names
+from offbeat.core.names import check_similar_names, normalize_name
 from offbeat.core.registry import Reads
 from offbeat.core.tables import parse_integers
 from offbeat.core.text_files import READ_ERRORS, get_suffix, open_utf8
@@ -171,6 +171,9 @@ def read(
             f"their labels. Pass that folder, for example {paths[0].parent}."
         )
     rows = _read_files(paths, suffix, target, column, dtype, sparse, texts=known is not None)
+    for names in rows[1:] if suffix in TABLES else ():  # which people type
+        if names is not None and names.dtype.kind == "U":
+            check_similar_names(source, np.unique(_normalize_names(names)).tolist())
     if rows[0].dtype.kind == "U" and suffix != ".npz":
         letters = leaf.one_hot(rows[0]).astype(dtype)
         rows = _densify(paths[0], letters, sparse), *rows[1:]
@@ -375,9 +378,6 @@ def _validate_rows(
     if isinstance(features, np.ndarray):
         features = np.ascontiguousarray(features)
     by = None if by is None else _normalize_sites(by)
-    for names in (values, by):
-        if names is not None and names.dtype.kind == "U":
-            warn_of_similar_names(source, np.unique(names).tolist())
     return Rows(features, classes.astype(np.int64), by)
 
 

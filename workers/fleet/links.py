@@ -15,7 +15,7 @@ from pydantic import BeforeValidator, Discriminator, Field, Tag
 
 from offbeat.core.errors import ConfigError, suggest_name
 from offbeat.core.input_rules import is_legacy
-from offbeat.core.names import normalize_name, warn_of_similar_names
+from offbeat.core.names import check_similar_names, normalize_name
 from offbeat.core.registry import File, Fraction, NonNegativeInt, Registry, Spec
 from offbeat.core.tables import read_table
 from offbeat.workers.fleet.availability import Members, named
@@ -289,7 +289,7 @@ class Routed(Links):
                 raise ConfigError(
                     f"{table.at(blank[0])} has a node without a name; {EXPECTED_FORMAT}"
                 )
-            warn_of_similar_names(path, (name for pair in pairs for name in pair))
+            check_similar_names(path, (name for pair in pairs for name in pair))
         lines = dict(zip(pairs, zip(delays, rates, strict=True), strict=True))
         if len(lines) < len(pairs) or any(one == other for one, other in pairs):
             raise ConfigError(f"{path}: a link must join two nodes, at most once in each direction")

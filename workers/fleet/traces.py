@@ -26,7 +26,7 @@ from offbeat.core.host_ranges import count_hosts, expand_hosts
 from offbeat.core.imports import forbid_code
 from offbeat.core.input_rules import is_legacy, is_lenient, refuses_ambiguity
 from offbeat.core.limits import check_limit, parse_json
-from offbeat.core.names import list_names, match_names, warn_of_similar_names
+from offbeat.core.names import check_similar_names, list_names, match_names
 from offbeat.core.tables import (
     NUMBER,
     SUMMARY,
@@ -124,9 +124,7 @@ def recorded_workers(path: Path) -> int:
 
 def read_worker_names(path: Path) -> list[str]:
     """Return the names of a trace's workers in natural order, in which w2 precedes w10."""
-    names = sorted({str(job.worker) for job in _read_jobs(trace_file(path))}, key=natural_sort_key)
-    warn_of_similar_names(str(path), names)
-    return names
+    return sorted({str(job.worker) for job in _read_jobs(trace_file(path))}, key=natural_sort_key)
 
 
 def natural_sort_key(name: str) -> list[tuple[int, int, str]]:
@@ -157,6 +155,7 @@ def _read_jobs(path: Path) -> list[TracedJob]:
         found = _read_table_jobs(table)
     if not (jobs := sorted(found, key=lambda job: (job.start_s, job.seconds))):
         raise ConfigError(f"{path}: has no job that began and ended normally")
+    check_similar_names(str(path), dict.fromkeys(str(job.worker) for job in jobs))
     return jobs
 
 

@@ -208,10 +208,15 @@ def test_paths_are_relative_to_the_experiment_file(caplog):
     assert '"g.edges" is read from the working directory' in caplog.text
 
 
-def test_likely_typos_and_summary_rows_are_reported(caplog):
+def test_likely_typos_and_summary_rows_are_reported():
     Path("d.csv").write_text("a,y\n1,yes\n2,no\n3,Yes\n")
-    data.load("d.csv", target="y")
-    assert '"Yes" and "yes" count as two different names' in caplog.text
+    with pytest.raises(ConfigError, match='"Yes" and "yes" may be one name or two'):
+        data.load("d.csv", target="y")
+    with input_rules.use(input_rules.LENIENT):
+        assert data.load("d.csv", target="y")[1].tolist() == [2, 1, 0]
+    Path("t.csv").write_text("worker,seconds\ngpu1,1\ngpu2,2\nGPU1,3\n")
+    with pytest.raises(ConfigError, match='"gpu1" and "GPU1" may be one name or two'):
+        read_worker_names(Path("t.csv"))
     Path("t.csv").write_text("worker,seconds\na,1\nb,2\nTotal,3\n")
     with pytest.raises(ConfigError, match=r"line 4.* summarises the rows above"):
         Fleet.parse("trace:t.csv")
