@@ -160,14 +160,20 @@ def test_what_cannot_be_taken_over_is_refused(tmp_path, launcher, habits, method
 def test_checkpoints_pass_between_a_method_and_ddp(tmp_path, method, optimizer):
     """The steps after a resume must be about as long as those that the run would have taken."""
     habits = f"{optimizer} lr=0.003 lengths epochs=2"
-    runs = {name: run_torchrun(tmp_path, habits, 4, method=name) for name in ("ddp", method)}
-    saved = {name: torch.load(run.out / "epoch-1.pt")["states"][0] for name, run in runs.items()}
+
+    def run(habits, name):
+        if name == "delayed-nesterov-auto":  # on real ranks, its lengths depend on the timing
+            return run_launch(tmp_path, habits, "4 50ms", method=name)
+        return run_torchrun(tmp_path, habits, 4, method=name)
+
+    runs = {name: run(habits, name) for name in ("ddp", method)}
+    saved = {name: torch.load(one.out / "epoch-1.pt")["states"][0] for name, one in runs.items()}
     assert saved[method]["param_groups"] == saved["ddp"]["param_groups"]
     assert saved[method]["state"][0].keys() == saved["ddp"]["state"][0].keys()
     assert saved[method]["state"][0].get("step") == saved["ddp"]["state"][0].get("step")
     for source, target in ("ddp", method), (method, "ddp"):
         resume = f"resume={runs[source].out / 'epoch-1.pt'}"
-        lengths = run_torchrun(tmp_path, f"{habits} {resume}", 4, method=target).ranks[0]["seen"]
+        lengths = run(f"{habits} {resume}", target).ranks[0]["seen"]
         usual = runs[target].ranks[0]["seen"][-len(lengths) :]
         assert sum(lengths[:16]) == pytest.approx(sum(usual[:16]), rel=0.35)
         if target == "ddp":
