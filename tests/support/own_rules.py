@@ -144,6 +144,17 @@ class Forgetful(Plain):
         server.apply(update.payload)
 
 
+class InTurns(Plain):
+    """Has one job at a time."""
+
+    def start(self, server):
+        server.assign(0)
+
+    def arrive(self, server, update):
+        server.apply(update.payload, lr_factor=self.lr)
+        server.assign((update.worker + 1) % server.n)
+
+
 class Noisy(Plain):
     def transform(self, server, update):
         return update.payload * np.random.default_rng().random()

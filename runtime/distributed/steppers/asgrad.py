@@ -330,12 +330,12 @@ class AsGradStepper(LateGradientStepper[ServerDetail]):
         return all(self._run_steps[replica] >= run_step for replica in present)
 
     def _refuse_unassigned_batch(self, job: int) -> None:
-        """Fail if a plain loop has computed another gradient than the method has asked for."""
+        """Fail if a plain loop has taken a batch without a job, which the method would not get."""
         is_plain_loop = self._loop_thread is None and not self._setup.draws_own_batches
-        if is_plain_loop and (job == NO_JOB or self._server.get_start(job)):
+        if is_plain_loop and job == NO_JOB:
             self._connection.board.fail_on_all_ranks(
-                f"{self._setup.name}: this method chooses which rank computes a gradient, and at "
-                "which weights, but in this loop every rank takes every step. Iterate over "
+                f"{self._setup.name}: this method has given a rank no job, but in this loop every "
+                "rank takes every step, so its batch would be lost. Iterate over "
                 "optimizer.batches(loader). In a trainer, leave out lock_step=True."
             )
 

@@ -388,7 +388,7 @@ def test_what_a_script_cannot_serve_is_refused_before_training(pool):
 
 
 def train_in_plain_loop(rank):
-    model, optimizer = rule_script.wrap("ringleader")
+    model, optimizer = rule_script.wrap(name_rule("InTurns"))
     for _ in range(8):
         optimizer.zero_grad()
         compute_loss(model, make_batch(rank, 0)).backward()
