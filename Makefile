@@ -7,7 +7,7 @@ BIN := $(VENV)/bin
 export OMP_NUM_THREADS ?= 1
 export OPENBLAS_NUM_THREADS ?= 1
 
-.PHONY: demo test latest rest launchers all release rounding smoke gpu oldest install-newest newest soak hard storm lint types generate pictures docs clean
+.PHONY: demo test python315 rest launchers all release rounding smoke gpu oldest install-newest newest soak hard storm lint types generate pictures docs clean
 .DELETE_ON_ERROR:
 
 $(VENV)/.installed: .python-version pyproject.toml constraints.txt deploy/packaging.py
@@ -31,7 +31,7 @@ test: $(VENV)/.installed  ## the quick suite: tests/suites/quick.txt
 # `pip install .` gives most users the newest Python, and no Ray.
 LATEST_VENV := build/python3.15
 
-latest:  ## the quick suite on Python 3.15, without Ray
+python315:  ## the quick suite on Python 3.15, without Ray
 	$(MAKE) test PYTHON=python3.15 VENV=$(LATEST_VENV)
 
 $(VENV)/.trainers: $(VENV)/.installed
