@@ -151,11 +151,12 @@ class SteppedTraining(ReplicaTraining):
             weights = torch.empty(parameters.dim, dtype=parameters.dtype, device="cpu")
             parameters.read_parameters(weights)
             self.run_model.hide()
-        return KeptState(weights, self._copy_loaded_states())
+        # The last rounds would fill a state that the script has cleared with the old gradients.
+        is_cleared = self.is_asynchronous and not any(one.state for one in self.optimizers)
+        return KeptState(weights, self._copy_states(is_cleared or self.run_model.has_loaded_state))
 
-    def _copy_loaded_states(self) -> list[dict[str, Any]]:
-        loaded = self.optimizers if self.run_model.has_loaded_state else ()
-        return [deepcopy(optimizer.state_dict()) for optimizer in loaded]
+    def _copy_states(self, are_needed: bool) -> list[dict[str, Any]]:
+        return [deepcopy(one.state_dict()) for one in self.optimizers] if are_needed else []
 
     def _load_states(self, states: Sequence[dict[str, Any]]) -> None:
         for optimizer, state in zip(self.optimizers, states, strict=False):
@@ -236,7 +237,7 @@ class SteppedTraining(ReplicaTraining):
         self._skips.note_missed_step()
         self._is_missed = True
         with self.run_model.postponing_load():
-            states = self._copy_loaded_states()
+            states = self._copy_states(self.run_model.has_loaded_state)
             self.take_missed_step()
             self._load_states(states)
         self._is_missed = False
