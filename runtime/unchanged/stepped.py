@@ -131,7 +131,7 @@ class SteppedTraining(ReplicaTraining):
         turns = self._turns
         edit, is_dropped = turns.decide(self.run_model.find_edit(), self._skips.take_dropped())
         kept = self._keep_state() if edit else None
-        if is_dropped and self._board.own.is_stepping:  # another optimiser has begun the step
+        if is_dropped and self._board.own.is_stepping:  # another optimiser has already stepped
             self._take_missed_step()
         elif is_dropped:
             turns.settle_dropped_gradient()
