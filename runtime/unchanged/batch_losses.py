@@ -1,21 +1,27 @@
 """Finds out whether a printed metric is only the loss of the latest training step."""
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from decimal import Decimal
 
 from torch import Tensor
 
 ROUNDING = 1e-6  # the relative error of a float32 that is printed with all its digits
+MAX_ENTRIES = 8  # of a tensor of statistics, among which the loss is looked for
 
 
 class BatchLosses:
     """Compares each printed value with the losses on which the script has called ``backward``.
 
     A value may be printed just after its backward pass, or just before it.
+
+    Args:
+        exchanged: The ranks' tensors in each of the script's latest collective calls, with this
+            rank's first. They show whether a value is the mean or the sum of all ranks' losses.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, exchanged: Iterable[Sequence[Tensor]] = ()) -> None:
+        self._exchanged = exchanged
         self._losses: list[Tensor] = []  # of the latest step that has had any
         self._step = -1
         self._unmatched: dict[str, float] = {}  # the values that may be of the next pass
@@ -49,7 +55,19 @@ class BatchLosses:
         """Return whether a value is the last loss, perhaps times the batches, or the step's sum."""
         losses = [float(loss) for loss in self._losses]
         candidates = (losses[-1], losses[-1] * len(losses), sum(losses)) if losses else ()
-        return any(_is_printed_as(loss, value) for loss in candidates)
+        combined = [total for loss in candidates for total in self._combine_over_ranks(loss)]
+        return any(_is_printed_as(loss, value) for loss in (*candidates, *combined))
+
+    def _combine_over_ranks(self, loss: float) -> Iterator[float]:
+        """Yield the ranks' sum and mean from each call in which this rank has sent that loss."""
+        for tensors in list(self._exchanged):
+            if not all(one.is_floating_point() for one in tensors):
+                continue
+            ranks, rows = len(tensors), [one.flatten()[:MAX_ENTRIES].tolist() for one in tensors]
+            for own, *others in zip(*rows, strict=False):
+                if _is_printed_as(loss, own) or _is_printed_as(loss / ranks, own):
+                    total = loss * (1 + sum(others) / own)
+                    yield from (total, total / ranks)
 
 
 def _is_printed_as(loss: float, value: float) -> bool:

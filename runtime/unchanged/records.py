@@ -12,6 +12,7 @@ from typing import Any
 from torch import Tensor
 
 from offbeat.runtime.distributed.comm.status import RankStatus
+from offbeat.runtime.distributed.peers.group.process_group import LinkGroup
 from offbeat.runtime.distributed.peers.group.timing import list_collectives
 from offbeat.runtime.distributed.peers.launch_settings import LaunchSettings
 from offbeat.runtime.distributed.reporting.journal import Summarized, journal
@@ -33,7 +34,7 @@ class ScriptRecords:
         self._status = RankStatus()
         self._read_others: Callable[[], Progress] = lambda: Progress(0, {})
         self._writer: ProgressWriter | None = None
-        self._batch_losses = BatchLosses()
+        self._batch_losses = BatchLosses(LinkGroup.recent_values)
         self.has_own_model = False
         self.details = {"is_own_model": False, "resize_obstacle": "", "needs_ddp": ""}
 

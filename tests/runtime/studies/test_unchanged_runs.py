@@ -137,10 +137,14 @@ def test_advise_shows_candidates_after_one_run(metric):
 
 
 @pytest.mark.wide
-def test_advise_refuses_the_loss_of_one_batch():
+@pytest.mark.parametrize("is_reduced", [False, True], ids=["of rank 0", "of all ranks"])
+def test_advise_refuses_the_loss_of_one_batch(is_reduced):
     script = SCRIPT.replace(
-        "(ddp(inputs).square().mean() / 2)", "(loss := ddp(inputs).square().mean() / 3)"
+        "(ddp(inputs).square().mean() / 2)",
+        "(loss := ddp(inputs).square().mean() / (3 + 4 * dist.get_rank()))",
     )
+    if is_reduced:
+        script = script.replace("torch.ones(1)", "loss := loss.detach()")
     Path("package/train.py").write_text(script.replace("abs(model.weight.item())", "loss:.5f"))
     code, output = run_command(
         "advise", "2 1s", "--ddp", "package/train.py", "--metric", "val loss"

@@ -1,5 +1,7 @@
 """Which printed values are only a training batch's loss."""
 
+from collections import deque
+
 import pytest
 import torch
 
@@ -43,3 +45,18 @@ def test_a_steps_loss_is_recognised(printed, digits, scale, is_early):
 )
 def test_other_values_are_not(printed):
     assert list_names(printed) == []
+
+
+@pytest.mark.parametrize("divisor", [1, 3], ids=["sum", "mean"])
+@pytest.mark.parametrize("sent_share", [1, 1 / 3], ids=["whole", "divided first"])
+@pytest.mark.parametrize("is_loss", [True, False])
+def test_a_steps_loss_over_three_ranks_is_recognised(divisor, sent_share, is_loss):
+    exchanged = deque(maxlen=2)
+    watch = BatchLosses(exchanged)
+    for step, losses in enumerate(LOSSES):  # here by step and rank
+        watch.add_backward([losses[0]], step)
+        values = losses if is_loss else losses.sqrt()
+        exchanged.append([torch.tensor([32.0, value * sent_share]) for value in values])
+        exchanged.append([torch.tensor(7)] * 3)
+        watch.add_value("loss", round(float(values.sum() / divisor), 4))
+    assert watch.names == (["loss"] if is_loss else [])

@@ -11,7 +11,7 @@ Where a lost rank has sent nothing, the values of the first rank that has take t
 # Its methods have only the overloads that torch itself calls.
 # mypy: disable-error-code="override,assignment"
 
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
@@ -36,6 +36,7 @@ from offbeat.runtime.distributed.peers.group.timing import find_line, note_copy,
 
 BACKEND = "offbeat"
 DIRECT_BYTES = 2**16  # up to this size, a second latency would cost more than the further bytes
+REMEMBERED_CALLS = 8
 OPERATIONS: dict[str, Callable[[Tensor, Tensor], Tensor]] = {
     "SUM": torch.add,
     "PREMUL_SUM": torch.add,
@@ -134,9 +135,11 @@ class LinkGroup(dist.ProcessGroup):
     Attributes:
         machine_ranks: The ranks of this machine, which also have a real back end.
         reduced_bytes: The size of the tensors that all groups have all-reduced in this process.
+        recent_values: The members' tensors in the script's latest small calls, this rank's first.
     """
 
     reduced_bytes: ClassVar[int] = 0
+    recent_values: ClassVar[deque[list[Tensor]]] = deque(maxlen=REMEMBERED_CALLS)
     supports_coalescing = supports_shrinking = supports_splitting = False  # as its own back end
     _device_types: Sequence[torch.device] = ()  # until torch has registered the group
 
@@ -231,11 +234,15 @@ class LinkGroup(dist.ProcessGroup):
         by_sender = dict(zip(senders, arrived, strict=True))
         if self._own in like:
             by_sender[self._own] = _encode(sent[self._own])
-        return {
+        values = {
             member: _decode(own, tensor)
             for member, tensor in like.items()
             if (own := by_sender[member]) is not None
         }
+        if self._is_of_script and self._own in values and values[self._own].nbytes <= DIRECT_BYTES:
+            others = [value for member, value in values.items() if member != self._own]
+            LinkGroup.recent_values.append([values[self._own], *others])
+        return values
 
     def _for_all(self, tensor: Tensor) -> dict[int, Tensor]:
         return dict.fromkeys(self._members, tensor)
