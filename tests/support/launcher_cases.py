@@ -106,8 +106,13 @@ def note(folder, kind, **fields):
 
 
 def note_batch(folder, step, indices, rate):
-    """The second rank is slower. With balance, it is so by more than a busy machine can hide."""
-    slowdown = (10 if "balance" in folder.name else 3) if find_place()[0] == 1 else 1
+    """The second rank is slower.
+
+    On a busy machine a round takes 50 ms, which hides a batch of 30 ms if every step ends a round.
+    So with balance and with fragments, a slow batch takes 100 ms.
+    """
+    has_short_rounds = "balance" in folder.name or "fragments" in folder.name
+    slowdown = (10 if has_short_rounds else 3) if find_place()[0] == 1 else 1
     time.sleep((0.5 if (folder / "slow").exists() else 0.01) * slowdown)
     note(folder, "batches", step=step, indices=indices.tolist(), rate=rate)
 
