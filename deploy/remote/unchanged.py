@@ -98,7 +98,9 @@ class UnchangedFollower(RunFollower):
         return self._end.should_stop()
 
     def _choose_stop_command(self, node: str) -> str:
-        return "drop" if node in self._absent else "stop"
+        if node in self._absent:
+            return "drop"
+        return "stop" if self._is_interrupted else "terminate"
 
     def _fetch_last_state(self) -> bool:
         """Return whether any node has saved the model after a loss."""

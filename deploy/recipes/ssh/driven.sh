@@ -221,10 +221,18 @@ find . -mindepth 2 -maxdepth 2 -name last_state.pt -newer "../$node.code" -print
 END
 }
 
-drop() {  # stops a node without which the others have finished, so that its script cannot save
-    in_run_folder "$1" <<'END'
-echo SIGKILL >"$node.stop"
+stop_by() {  # stop_by NODE SIGNAL: like stop, but the script gets that signal in place of SIGINT
+    in_run_folder "$1" <<END
+echo $2 >"\$node.stop"
 END
     stop "$1"
+}
+
+terminate() {  # stops a node after another one has failed
+    stop_by "$1" SIGTERM
+}
+
+drop() {  # stops a node without which the others have finished, so that its script cannot save
+    stop_by "$1" SIGKILL
 }
 {% endif %}

@@ -259,7 +259,7 @@ case $command in
 {% if code %}
     state | follow | listing | update | records | outputs | saved) "$command" "$1" ;;
 {% if not plan.kind.keeps_state %}
-    lists | files | restore | last_state | drop) "$command" "$1" ;;
+    lists | files | restore | last_state | terminate | drop) "$command" "$1" ;;
 {% endif %}
 {% elif plan.keyed %}
     keys) "$command" ;;
