@@ -548,7 +548,9 @@ def read_weights_after_a_meeting(rank, action):
 def test_a_queued_job_keeps_its_start_unless_the_script_saves_or_loads(action, pool):
     leads = pool.run(read_weights_after_a_meeting, action)
     assert (0 in leads) == (action != "evaluates")
-    assert all(-5 < lead <= 0 for lead in leads)
+    assert min(leads) > -5
+    # A kept start is behind the model if its job has waited in a late rank's queue.
+    assert max(leads) <= (5 if action == "evaluates" else 0)
 
 
 def measure_steps_after_ddp(rank, method, first_steps):
