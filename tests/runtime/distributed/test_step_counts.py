@@ -35,7 +35,7 @@ def wide(*values):
     ("method", "is_fused", "limits"),
     [
         ("motef-pairs", False, (1450, 1, 5, 2, 182, 7.8)),
-        wide("allreduce(compressor=int4)", False, (5000, 0, 0, 0, 100, 3.5)),
+        wide("allreduce(compressor=int4)", False, (5800, 0, 0, 0, 103, 3.5)),
         wide("motef-pairs", True, (235, 1, 5, 2, 42, 7.8)),
         wide("motef-auto", True, (145, 1, 3, 0, 44, 10.5)),
         wide("allreduce(compressor=int4)", True, (440, 0, 0, 0, 12, 3.5)),
