@@ -1,14 +1,21 @@
 """How this copy of offbeat was installed, for hints on installing more of it."""
 
 import json
+import sys
 from importlib.metadata import distribution
 from urllib.parse import urlparse
+
+RAY_PYTHON = 3, 14  # the newest for which Ray has a build
 
 
 def describe_install_command(extra: str) -> str:
     """Return the pip command that adds an extra. offbeat is not on PyPI, so it names the source."""
     recorded = distribution("offbeat").read_text("direct_url.json")
-    return format_install_command(extra, json.loads(recorded) if recorded else {})
+    command = format_install_command(extra, json.loads(recorded) if recorded else {})
+    if extra == "ray" and sys.version_info[:2] > RAY_PYTHON:
+        major, minor = RAY_PYTHON
+        return f"{command}  # use Python {major}.{minor} if Ray has no build for yours yet"
+    return command
 
 
 def format_install_command(extra: str, source: dict[str, dict[str, str] | str]) -> str:

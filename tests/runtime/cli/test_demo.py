@@ -11,7 +11,7 @@ import psutil
 import pytest
 from typer.testing import CliRunner
 
-from offbeat.core import system
+from offbeat.core import install, system
 from offbeat.core.errors import ConfigError
 from offbeat.core.install import format_install_command
 from offbeat.runtime.cli import demo, demo_script
@@ -218,3 +218,11 @@ def test_the_starter_experiment_and_its_commented_alternatives_are_valid(tmp_pat
 )
 def test_an_install_hint_names_where_offbeat_came_from(source, command):
     assert format_install_command("ray", source) == f"pip install {command}"
+
+
+def test_the_hint_for_ray_names_a_python_that_has_it(monkeypatch):
+    monkeypatch.setattr(install, "RAY_PYTHON", (3, 2))
+    assert "# use Python 3.2 " in install.describe_install_command("ray")
+    assert "#" not in install.describe_install_command("track")
+    monkeypatch.setattr(install, "RAY_PYTHON", (3, 99))
+    assert "#" not in install.describe_install_command("ray")
