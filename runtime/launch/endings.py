@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from offbeat.core.errors import ComputeError
 from offbeat.runtime.distributed.peers.disk.attempts import INTERRUPTED
+from offbeat.runtime.launch.supervisor import describe_exit
 
 SETTLE_S = 5.0  # after a failure, for the other machines to end by themselves
 STOPPED = INTERRUPTED, 128 + signal.SIGTERM  # the second if it was still starting
@@ -32,6 +33,9 @@ class RunEnd:
     >>> end.codes |= {"a": 5, "b": 1, "c": 5}
     >>> end.judge().text
     'the run has failed, because b has ended with exit code 1'
+    >>> end.codes["b"] = -9
+    >>> end.judge()
+    Verdict(code=1, machine='b', text='the run has failed, because b has ended with signal 9')
 
     Attributes:
         codes: The exit code of each machine that has ended unasked; None if it was lost.
@@ -81,6 +85,5 @@ class RunEnd:
             return Verdict(INTERRUPTED, name, f"the run is stopped, because {name} was stopped")
         if code == ComputeError.exit_code:  # the machine's own message says what it has lost
             return Verdict(code, name, "the run has failed")
-        return Verdict(
-            code, name, f"the run has failed, because {name} has ended with exit code {code}"
-        )
+        text = f"the run has failed, because {name} has ended with {describe_exit(code)}"
+        return Verdict(max(code, 1), name, text)
