@@ -65,7 +65,7 @@ CODES = {
     (FLEET, DDP, "starter"): (1, 1, 1),
     (FLEET, DDP, "guard"): (0, 0, 0),
     (FLEET, DDP, "supervisor"): (130, 130, 1),
-    (FLEET, DDP, "script"): (1, 0, 1),
+    (FLEET, DDP, "script"): (1, 1, 1),
     (HOSTS, PORTED, "command"): (-15, 130, -9),
     (HOSTS, PORTED, "reader"): (0, 0, 0),
     (HOSTS, PORTED, "starter"): (130, 0, 0),
@@ -75,7 +75,7 @@ CODES = {
     (HOSTS, DDP, "reader"): (0, 0, 0),
     (HOSTS, DDP, "starter"): (130, 0, 0),
     (HOSTS, DDP, "supervisor"): (130, 130, 137),
-    (HOSTS, DDP, "script"): (1, 0, 1),
+    (HOSTS, DDP, "script"): (1, 1, 1),
 }
 DISKS = {"out": "run", "host": "run/ssh/local", "temporary": "tmp"}
 CODES_WITH_FULL_DISK = {
