@@ -166,7 +166,7 @@ def tabulate_one_bit_losses() -> str:
 
 def tabulate_two_bit_losses() -> str:
     """Return the results of ``two_bits.py``."""
-    compressors = sorted({row["compressor"] for row in read_csv("two_bits.csv")})
+    compressors = "int8", "int4", "rotated2"
     by_problem: dict[str, dict[str, Row]] = defaultdict(dict)
     for row in read_csv("two_bits.csv"):
         by_problem[row["problem"]][row["compressor"]] = row
