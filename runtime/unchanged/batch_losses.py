@@ -3,8 +3,11 @@
 import math
 from collections.abc import Iterable, Iterator, Sequence
 from decimal import Decimal
+from typing import Any
 
 from torch import Tensor
+
+from offbeat.runtime.unchanged.loss_graph import UNSCALED_LOSS
 
 ROUNDING = 1e-6  # the relative error of a float32 that is printed with all its digits
 MAX_ENTRIES = 8  # of a tensor of statistics, among which the loss is looked for
@@ -37,7 +40,7 @@ class BatchLosses:
         """Note the tensors of a backward pass in that ``step``."""
         if step != self._step:
             self._losses, self._step = [], step
-        self._losses += [root.detach() for root in roots if root.numel() == 1]
+        self._losses += [_find_unscaled(root) for root in roots if root.numel() == 1]
         for name, value in self._unmatched.items():
             (self._matched if self._is_loss(value) else self._differing).add(name)
         self._unmatched.clear()
@@ -70,10 +73,16 @@ class BatchLosses:
                     yield from (total, total / ranks)
 
 
+def _find_unscaled(root: Tensor) -> Tensor:
+    """Return the loss that a ``GradScaler`` has turned into this ``root``, or else the root."""
+    metadata: Any = {} if root.grad_fn is None else root.grad_fn.metadata
+    loss: Tensor = metadata.get(UNSCALED_LOSS, root)
+    return loss.detach()
+
+
 def _is_printed_as(loss: float, value: float) -> bool:
-    """Return whether a loss rounds to ``value``, but for the power of two of a ``GradScaler``."""
-    if not (value and 0 < loss / value < math.inf):
+    """Return whether a loss rounds to ``value``, which is finite and not zero."""
+    if not (value and math.isfinite(value)):
         return False
-    unscaled = loss / 2 ** round(math.log2(loss / value))
     last_digit = 10.0 ** int(Decimal(repr(value)).as_tuple().exponent)
-    return abs(unscaled - value) <= last_digit / 2 + ROUNDING * abs(value)
+    return abs(loss - value) <= last_digit / 2 + ROUNDING * abs(value)

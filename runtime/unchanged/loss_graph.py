@@ -33,7 +33,7 @@ LINEAR = {
 PRODUCTS = "Mul", "Div"  # which are linear only if one factor is a constant
 # The names of a built-in loss such as cross_entropy, by its reduction.
 REDUCED_LOSSES = {1: "Mean", 2: "Sum"}
-IS_LOSS_SCALE = "offbeat: loss scale"  # in the metadata of GradScaler's product
+UNSCALED_LOSS = "offbeat: unscaled loss"  # its key in the metadata of GradScaler's product
 DDP_SINK = "_DDPSink"  # passes its gradients on
 COMPILED = "CompiledFunction"
 MAX_EDGES = 5000
@@ -103,7 +103,7 @@ class LossGraph:
         inputs = [(number, *edge) for number, edge in enumerate(node.next_functions) if edge[0]]
         if gradient is not None:
             gradient = gradient.sum_to_size(shape).to(dtype)
-        if name == DDP_SINK or node.metadata.get(IS_LOSS_SCALE):
+        if name == DDP_SINK or UNSCALED_LOSS in node.metadata:
             index = slot if name == DDP_SINK else 0
             following, its_slot = node.next_functions[index]
             yield path, (*chain, (node, index)), following, its_slot, gradient

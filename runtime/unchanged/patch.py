@@ -39,7 +39,7 @@ from offbeat.runtime.distributed.torch_internals import (
 from offbeat.runtime.experiment.components import make_part
 from offbeat.runtime.experiment.fitting import DEFAULT_TOPOLOGY, get_own_topology, needs_topology
 from offbeat.runtime.experiment.unchanged import check_method, parse_balance
-from offbeat.runtime.unchanged.loss_graph import IS_LOSS_SCALE
+from offbeat.runtime.unchanged.loss_graph import UNSCALED_LOSS
 from offbeat.runtime.unchanged.records import ScriptRecords
 from offbeat.runtime.unchanged.script import UnchangedScript
 from offbeat.runtime.unchanged.supervision import Supervision
@@ -226,9 +226,11 @@ def _run_stored_step(
 
 def _scale_loss(scale: Any, scaler: object, outputs: Any) -> Any:
     scaled = scale(scaler, outputs)
-    for tensor in () if scaled is outputs else list_tensors(scaled):
+    if scaled is outputs:
+        return scaled
+    for loss, tensor in zip(list_tensors(outputs), list_tensors(scaled), strict=False):
         if tensor.grad_fn is not None:  # with their own models, ranks have their own scales
-            tensor.grad_fn.metadata[IS_LOSS_SCALE] = True  # type: ignore[index]
+            tensor.grad_fn.metadata[UNSCALED_LOSS] = loss.detach()  # type: ignore[index]
     return scaled
 
 

@@ -6,6 +6,7 @@ import pytest
 import torch
 
 from offbeat.runtime.unchanged.batch_losses import BatchLosses
+from offbeat.runtime.unchanged.patch import _scale_loss
 
 LOSSES = torch.rand(8, 3, generator=torch.Generator().manual_seed(0)) + 1  # by step and batch
 
@@ -16,14 +17,16 @@ def list_names(printed, digits=4, scale=1.0, is_early=False):
         for index, loss in enumerate(losses):
             if is_early and index == 2:
                 watch.add_value("loss", round(float(printed(step)), digits))
-            watch.add_backward([loss * scale / 3], step)
+            scaler = torch.amp.GradScaler("cpu", scale, enabled=scale != 1)
+            share = loss.clone().requires_grad_() / 3
+            watch.add_backward([_scale_loss(torch.amp.GradScaler.scale, scaler, share)], step)
         if not is_early:
             watch.add_value("loss", round(float(printed(step)), digits))
     return watch.names
 
 
 @pytest.mark.parametrize("is_early", [False, True])
-@pytest.mark.parametrize("scale", [1.0, 65536.0])
+@pytest.mark.parametrize("scale", [1.0, 1000.0, 65536.0])
 @pytest.mark.parametrize("digits", [2, 4, 16])
 @pytest.mark.parametrize(
     "printed",
@@ -40,8 +43,13 @@ def test_a_steps_loss_is_recognised(printed, digits, scale, is_early):
 
 @pytest.mark.parametrize(
     "printed",
-    [lambda step: LOSSES[: step + 1].mean(), lambda step: 1.5 - step / 100, lambda step: 0],
-    ids=["running mean", "held out", "zero"],
+    [
+        lambda step: LOSSES[: step + 1].mean(),
+        lambda step: 1.5 - step / 100,
+        lambda step: 0,
+        lambda step: LOSSES[step, 2] * 2,
+    ],
+    ids=["running mean", "held out", "zero", "twice the loss"],
 )
 def test_other_values_are_not(printed):
     assert list_names(printed) == []
