@@ -114,6 +114,14 @@ def make_data():
     return torch.randn(600, 3, generator=torch.Generator().manual_seed(0))
 
 
+def make_loader(rank):
+    """Each machine has the plain loop's batches, with the rows in an order of its own.
+
+    The gradients are then the same, and the run does not refuse the batches as equal.
+    """
+    return DataLoader(make_data().view(-1, 4, 3).roll(rank, 1).view(-1, 3), 4)
+
+
 def act(name, event, place, step, optimizer):
     """Do what the ``event`` of a step, a place and an action says, once. None is every step."""
     marker = Path(f"{name}.acted")
@@ -150,11 +158,11 @@ def train(
     """The schedulers step after each "step", after each "epoch", or within each "batch"."""
     settings = DEFAULTS | changes
     torch.manual_seed(0)
-    model, data = nn.Linear(3, 1), make_data()
+    model = nn.Linear(3, 1)
     optimizer = inner = make_optimizer(kind, model, **settings)
     schedulers = list_schedules(inner, **settings)[schedule]()
     tallies = {"small": Tally(0, settings["gamma"]), "large": Tally(torch.zeros(2), 0.5)}
-    loader = DataLoader(data, 4)
+    loader = make_loader(offbeat.get_rank() if method else 0)
     batches = iter(loader)
     if method:
         options = {
@@ -255,7 +263,7 @@ def train_with_added_group(name, length):
     inner = optim.SGD([model.weight], 0.1)
     scheduler = lrs.ExponentialLR(inner, 0.9)
     optimizer = offbeat.DistributedOptimizer(model, inner, "allreduce")
-    loader = DataLoader(make_data(), 4)
+    loader = make_loader(offbeat.get_rank())
     for step in range(optimizer.run_step, length):
         if step == 2:
             optimizer.add_param_group({"params": [model.bias], "lr": 0.1})

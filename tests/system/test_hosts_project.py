@@ -45,6 +45,7 @@ status = os.stat("tool.sh")
 seen |= {"time": status.st_mtime_ns, "mode": status.st_mode & 0o777}
 model = build()
 optimizer = offbeat.DistributedOptimizer(model, torch.optim.SGD(model.parameters(), 0.05), "asgrad")
+torch.manual_seed(offbeat.get_rank())
 loader = list(torch.randn(16, 8, 4))
 for step in range(optimizer.run_step, 10**6):
     for inputs in optimizer.batches(loader):
