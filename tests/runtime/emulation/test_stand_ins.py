@@ -14,6 +14,7 @@ method, width = sys.argv[1], int(sys.argv[2])
 torch.distributed.init_process_group("gloo")
 torch.manual_seed(0)
 model = torch.nn.Linear(width, 128, bias=False)
+torch.manual_seed(offbeat.get_rank())
 adam = torch.optim.AdamW(model.parameters())
 optimizer = offbeat.DistributedOptimizer(model, adam, method, "ring" if "motef" in method else None)
 for step in range(optimizer.run_step, 8):
