@@ -1,5 +1,7 @@
 """DiPaCo: each module is updated by its own paths, and survives the loss of any worker."""
 
+from threading import Timer
+
 import numpy as np
 import pytest
 from processes import list_local_processes
@@ -98,7 +100,8 @@ def test_a_worker_killed_in_mid_path_loses_no_module():
         def on_evaluation(self, row):
             if row["step"] == 20:
                 killed.append(next(one for one in list_local_processes() if not one.children()))
-                killed[0].kill()
+                killed[0].suspend()  # it may be idle now, and then keeps the next job that it gets
+                Timer(0.5, killed[0].kill).start()
 
     result = run(
         "paths('mlp(iris, hidden=[6], partition=sorted)', [2, 2])",
