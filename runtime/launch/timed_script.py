@@ -33,7 +33,7 @@ def prepare_timing(launch: LaunchSettings) -> None:
         )
         end_early(launch, reason, script_pid)
 
-    guard = WriteGuard([Path(launch.folder).parent], Path(launch.scratch), refuse_write)
+    guard = WriteGuard([Path(launch.scratch)], Path(launch.folder).parent, refuse_write)
     guard.install()
     sys.addaudithook(guard.on_event)
     record_race(launch)

@@ -41,7 +41,7 @@ class TimingSupervisor(Supervisor):
     def _run_until_done(self, scratch: Path) -> int:
         os.environ["TMPDIR"] = str(scratch)  # so that the script's temporary files are removed too
         code = self._run_once(0)
-        remove_made_folders(scratch)
+        remove_made_folders(Path(self._launch.folder).parent)
         if self._is_stopping:
             return INTERRUPTED
         if code in (0, ENDED_CODE):

@@ -82,7 +82,7 @@ class WriteGuard:
 
     Args:
         own: The folders in which it may do anything.
-        scratch: One of those, which the processes of the run share.
+        scratch: One of those, which all processes of the run on this host share.
         refuse: It raises an error, or ends the script.
 
     Attributes:
@@ -164,17 +164,18 @@ class WriteGuard:
             return
         caches = filter(path.is_relative_to, [*self._home_caches, *_list_named_caches()])
         parts = [part for cache in caches for part in path.relative_to(cache.parent).parts]
-        if any(map(MANAGED.fullmatch, parts)) or self._was_made(path):
+        exists = os.path.lexists(path)  # only once, since another rank may be creating it
+        if any(map(MANAGED.fullmatch, parts)) or self._was_made(path, exists):
             return
         may_add = parts or self.adds_files or (is_new_folder and self.makes_folders)
-        if os.path.lexists(path) or not may_add:
+        if exists or not may_add:
             self._refuse(path)
         with (self._scratch / MADE).open("ab", buffering=0) as file:
             file.write(os.fsencode(path) + b"\0")
 
-    def _was_made(self, path: Path) -> bool:
+    def _was_made(self, path: Path, exists: bool) -> bool:
         """A folder that was made outside the caches stays empty."""
-        if path not in self._made and os.path.lexists(path):
+        if exists and path not in self._made:
             self._made.update(_read_made(self._scratch))
         if path in self._made:
             return True

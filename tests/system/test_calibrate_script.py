@@ -36,6 +36,7 @@ batch_timer.time = types.SimpleNamespace(perf_counter=lambda: now_s)
 assert seed == "0" and os.path.isdir(out) and sys.argv[5:] == ["a b", "{x}"]
 subprocess.Popen(["sleep", "1000"], start_new_session=True)
 Path(notes, f"started-{rank}-of-{size}").touch()
+Path(notes, "tokens").write_text("each machine of a host fills the same cache")
 atexit.register(lambda: open(f"{notes}/exited", "w").close())
 os.makedirs(f"{notes}/new/folder", exist_ok=True)
 model = torch.nn.Linear(4, 3)
@@ -203,7 +204,7 @@ def test_it_times_micro_batches_without_warm_up_and_evaluations(calibrate):
     fleet = read_fleet(run, [0.11, 0.31])
     assert fleet.bandwidth == fleet.rates.gloo
     assert "3 parameters were frozen" in run.output
-    started = {"model.pt", "started-0-of-2", "started-1-of-2"}
+    started = {"model.pt", "tokens", "started-0-of-2", "started-1-of-2"}
     assert set(os.listdir(run.project / "notes")) == started
     words = shlex.split(run.output.splitlines()[-1])
     assert words[:5] == ["offbeat", "advise", "--script", "train.py", "fleet.toml"]
