@@ -86,7 +86,7 @@ def test_a_resumed_run_has_the_rates_of_a_plain_loop(launch, seed):
     names = "ab" if options["method"] == "dsgd" else "a"
     print(options, event, changes)
     codes = launch(*[options | {"event": event}] * len(names), min_replicas=1)
-    assert set(codes) == {1 if action == "raise" else 0}
+    assert set(codes) == {{"raise": 1, "SIGTERM": 130, None: 0}[action]}
     assert set(launch(*[options | changes] * len(names))) == {0}
     is_exact = options["method"] == "allreduce" and not changes
     assert check_like_plain_loop(options | changes, names, is_exact) >= step - 1
