@@ -225,13 +225,18 @@ def resume(
         follow_runs([partial(api.resume, one, **options) for one in parts or [folder]])
         return
     labels = {part.name: part for part in parts} or {folder.name: folder}
-    served = network.read_zmq_engine(folder / "experiment.toml") and engine is None
-    with (
-        log_events("text") if served else nullcontext()
-    ):  # a server logs while it waits for workers
+    is_served = engine is None and _was_served(folder)  # it then logs while it waits for workers
+    with log_events("text") if is_served else nullcontext():
         run_and_report(
             labels, folder, metrics=metrics, fail_on_divergence=fail_on_divergence, **options
         )
+
+
+def _was_served(folder: Path) -> bool:
+    """Return whether a run's engine is ZeroMQ. Its options may be those of an earlier release."""
+    path = folder / "experiment.toml"
+    engine = read_toml(path).get("engine") if path.is_file() else None
+    return isinstance(engine, dict) and engine.get("name") == "zmq"
 
 
 @app.command()
