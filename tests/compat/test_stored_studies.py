@@ -58,7 +58,10 @@ def test_a_stored_study_is_complete_and_runs_nothing_again(stored, tmp_path, rel
     if name == "tuned":
         page = report.write([folder], tmp_path / "report.html", figures=False)
         assert "still to be done" not in page.read_text()
-    offbeat.study(f"studies/{name}.toml", folder, progress=False)
+    text = Path(f"studies/{name}.toml").read_text()
+    file = tmp_path / f"{name}.toml"  # the user's own, with the upgrade step of release 0.11
+    file.write_text(text.replace('metric = "distance2"\nlevel =', "distance2 ="))
+    offbeat.study(file, folder, progress=False)
     assert (folder / "cells.jsonl").read_bytes() == lines
     assert read_losses(folder) == losses
     assert tomllib.loads((folder / "study.toml").read_text())["format"] == STUDY_FORMAT
