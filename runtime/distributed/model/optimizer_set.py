@@ -15,6 +15,7 @@ from offbeat.runtime.distributed.model.parameters import LoopParameters
 from offbeat.runtime.distributed.model.step_randomness import StepRandomness
 from offbeat.runtime.distributed.model.weight_copies import WeightCopyCheck
 from offbeat.workers.work.optimizers.master_weights import (
+    MASTER_KEYS,
     is_of_torch,
     iterate_masters,
     update_masters,
@@ -52,14 +53,14 @@ def list_state_tensors(optimizers: Iterable[Optimizer], parameters: LoopParamete
 
 
 def is_trained(optimizer: Optimizer) -> bool:
-    """Return whether its state shows a step. A state that was only allocated has zeros."""
+    """Return whether its state shows a step. A new one has only zeros and master weights."""
     states = [one for one in getattr(optimizer, "state", {}).values() if isinstance(one, dict)]
     return any(
         part.any()
         for state in states
         if float(state.get("step", 1))
-        for value in state.values()
-        if isinstance(value, Tensor) and value.ndim
+        for key, value in state.items()
+        if isinstance(value, Tensor) and value.ndim and key not in MASTER_KEYS
         for part in _list_plain_parts(get_dense(value))
     )
 
