@@ -92,10 +92,22 @@ class ParameterVector(ABC):
         parameters = self.parameters()
         for indices, values in self._iter_groups(self.as_tensor(x)):
             if values.device.type != self.device.type:
+                if len(indices) == 1 and len(values) > MIN_TRANSFER:
+                    if indices.start not in skipped:
+                        self._upload_rows(get_local(parameters[indices.start]), values)
+                    continue
                 values = upload_tensor(values, self.device)
             pieces = self._split_group(values, indices)
             copy_tensors((get_local(parameters[i]), pieces[i]) for i in indices if i not in skipped)
             del values, pieces
+
+    def _upload_rows(self, weights: Tensor, values: Tensor) -> None:
+        """Copy into one large parameter, without a temporary of its size on the device."""
+        limit = choose_device_piece(self.dim, MIN_TRANSFER)
+        rows = max(1, limit * len(weights) // len(values))
+        sources = values.view(weights.shape).split(rows)
+        for target, source in zip(weights.split(rows), sources, strict=True):
+            target.copy_(upload_tensor(source, self.device))
 
     def _iter_groups(self, vector: Tensor) -> Iterator[tuple[range, Tensor]]:
         """Yield the indices of the parameters that are copied together, and their entries.
