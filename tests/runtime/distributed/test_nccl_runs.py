@@ -73,7 +73,8 @@ class Loop:
 # Per round. A compressed channel reads all that it receives at once. To encode its own message it
 # reads once with top-k, and two or three times with other compressors.
 READS = dict.fromkeys([name for name in METHODS if name != "custom"], 0)
-READS |= {"choco": 2, "deepsqueeze": 2, "motef": 4, "motef-vr": 4, "motef, AdamW": 4}
+READS |= {"choco": 2, "deepsqueeze": 2, "motef": 4, "motef-vr": 4}
+READS |= {"motef, AdamW": 5}  # and the last step's sample, for the measured factor of the rate
 READS |= {"cedas": 3, "sparta": 3, "choco, overlapped": 4, "beer": 6}
 READS |= {"noloco": 1, "slowmo": 1, "diloco": 2, "relaysgd": 2}  # they look for loaded weights
 
