@@ -86,4 +86,5 @@ class GroupGossip(GossipTransport):
 
     def close(self) -> None:
         if self.sync_rounds:
+            self._background = self._transport  # no reference may keep the connections open
             self._transport.close_for_threads()

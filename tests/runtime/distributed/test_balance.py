@@ -11,6 +11,7 @@ from types import SimpleNamespace
 from unittest.mock import patch
 
 import numpy as np
+import psutil
 import pytest
 import torch
 import torch.distributed as dist
@@ -301,6 +302,20 @@ def clip_own_gradient(rank, method):
 @pytest.mark.parametrize("method", ["dsgd", "motef-auto(compressor=identity)"])
 def test_with_gossip_a_script_clips_the_gradient_at_its_full_weight(method, pool):
     assert pool.run(clip_own_gradient, method) == [5, 5, 5, 1]
+
+
+def close_gossip_twice(rank):
+    """A forked loader would hang or crash if it collected gloo's connections as garbage."""
+    scripts, counts = [], []
+    for _ in range(2):
+        scripts.append(Script("dsgd", topology="ring").run_until(2))
+        scripts[-1].optimizer.close()
+        counts.append(len(psutil.Process().net_connections()))
+    assert 0 < counts[1] <= counts[0]
+
+
+def test_closed_gossip_keeps_no_connections(pool):
+    pool.run(close_gossip_twice)
 
 
 def weigh_own_tokens(rank, method, options):
