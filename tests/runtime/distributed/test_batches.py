@@ -327,7 +327,7 @@ def close_twice(rank, method):
 
 @pytest.mark.each(3)
 @pytest.mark.parametrize(
-    "method", [LATE, f"{ASYNC}(compressor=int8)", "allreduce(compressor=int4)"]
+    "method", [LATE, f"{ASYNC}(compressor=int8)", "allreduce(compressor=int4)", DILOCO]
 )
 def test_a_closed_wrapper_keeps_no_connections(method, pool):
     pool.run(close_twice, method)
