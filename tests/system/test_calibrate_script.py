@@ -36,7 +36,8 @@ batch_timer.time = types.SimpleNamespace(perf_counter=lambda: now_s)
 assert seed == "0" and os.path.isdir(out) and sys.argv[5:] == ["a b", "{x}"]
 subprocess.Popen(["sleep", "1000"], start_new_session=True)
 Path(notes, f"started-{rank}-of-{size}").touch()
-Path(notes, "tokens").write_text("each machine of a host fills the same cache")
+if case == "fills a cache":
+    Path(notes, "tokens").write_text("each machine of the host writes the same file")
 atexit.register(lambda: open(f"{notes}/exited", "w").close())
 os.makedirs(f"{notes}/new/folder", exist_ok=True)
 model = torch.nn.Linear(4, 3)
@@ -199,7 +200,7 @@ def read_fleet(run, means):
 
 
 def test_it_times_micro_batches_without_warm_up_and_evaluations(calibrate):
-    run = calibrate(TWO_SLOTS, "trains")
+    run = calibrate(TWO_SLOTS, "fills a cache")
     run.check_end(0)
     fleet = read_fleet(run, [0.11, 0.31])
     assert fleet.bandwidth == fleet.rates.gloo
